@@ -48,6 +48,7 @@ def with_updated_backoffs(cluster: ClusterState) -> ClusterState:
 
     If kube-scheduler keeps rejecting a pod, the copy also clears that pod's nominated node.
     """
+    # The first step reads the stored back-offs and drops the forgotten ones. Each later step updates its own kinds.
     updated = launch_backoff.updated_backoffs(cluster)
     updated = with_failed_joins(cluster, updated)
     updated = with_failing_pools(cluster, updated)
@@ -61,7 +62,7 @@ def with_updated_backoffs(cluster: ClusterState) -> ClusterState:
     rejected_pods = {backoff.pod for backoff in rejections.values()}
     if not rejected_pods:
         return replace(cluster, snapshot=snapshot)
-    # A nomination protects its node from disruption. One that kube-scheduler does not follow must not.
+    # A node is not disrupted while a pod is nominated to it. A pod that will never be bound there must not block that.
     pods = tuple(replace(pod, nominated_node=None) if pod.key in rejected_pods else pod for pod in snapshot.pods)
     return cluster.reindexed(replace(snapshot, pods=pods))
 
@@ -84,6 +85,7 @@ def with_planned_deletions(cluster: ClusterState, actions: Iterable[Action]) -> 
             claims.append(claim)
 
     # The API server may still reject these deletions, so the rest of the decision needs to know which they are.
+    # For example, these NodeClaims keep counting against their pools' limits.
     unconfirmed = frozenset(
         claim.name for claim in snapshot.claims if claim.name in deleted_names and not claim.is_being_removed
     )
@@ -95,7 +97,7 @@ def with_planned_deletions(cluster: ClusterState, actions: Iterable[Action]) -> 
 def must_store_orphans_first(snapshot: Snapshot, desired: StoredState) -> bool:
     """Return whether launches must wait until newly found orphans are recorded in the ConfigMap.
 
-    These instances await a user's decision, and a crash would lose the unwritten list. Launches wait for only one
+    ``StoredState.instances`` lists them, and a crash would lose what is not written yet. Launches wait for only one
     attempt to write it, so that a missing permission cannot keep pods pending.
     """
     new_orphans = set(desired.instances) - set(snapshot.configmap.stored.instances)

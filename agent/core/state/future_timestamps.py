@@ -27,7 +27,7 @@ _TIME_ANNOTATIONS: Final = (
     names.FINISHING_SINCE,
     names.HANDED_OVER,
 )
-"""Joinery's annotations on pods and Nodes that record when something happened."""
+"""Joinery's annotations on pods and Nodes that record when something happened. A deadline does not belong here."""
 
 
 def without_future_times(snapshot: Snapshot) -> Snapshot:

@@ -2,6 +2,9 @@
 
 It does not if it is only a cache, or if the user has marked it as *disposable* (safe to lose). A directory that a pod
 only reads counts on a *fixed worker*, a node that Joinery did not launch, because new nodes may lack its files.
+
+``local_volumes`` asks these questions about each pod. ``Pod.host_folder`` is the directory that the pod writes to, or
+"" if it has none but system directories. ``marks`` looks up the annotation joinery.sh/disposable.
 """
 
 from agent.core.state.disposable_annotations import DisposableAnnotations
@@ -24,14 +27,18 @@ def has_host_path_data(pod: Pod, marks: DisposableAnnotations) -> bool:
 
 
 def is_directory_disposable(pod: Pod, marks: DisposableAnnotations) -> bool:
-    """Return whether an annotation says that the pod's hostPath directory may be lost."""
+    """Return whether an annotation says that the pod's hostPath directory may be lost.
+
+    For a StatefulSet's pod, ``safe-to-evict`` is not enough. Only joinery.sh/disposable is.
+    """
     is_safe_to_evict = pod.meta.annotations.get(names.SAFE_TO_EVICT) == "true"
     return (is_safe_to_evict and pod.owner_kind != "StatefulSet") or marks.covers(pod)
 
 
 def should_record_directory(pod: Pod, marks: DisposableAnnotations) -> bool:
     """Return whether the pod's hostPath directory should block the node's removal even after the pod is gone."""
-    # A pod whose controller is deleted may have been marked as disposable on that controller.
+    # If the pod's controller is deleted, a disposable annotation may have gone with it. A record would then block the
+    # node for data that the user has already marked.
     return pod.phase != "Pending" and not marks.is_controller_deleted(pod)
 
 
@@ -48,7 +55,7 @@ def needs_directory_of(pod: Pod, node: Node, marks: DisposableAnnotations) -> bo
 
 def read_directory_opt_out_command(pod: Pod, marks: DisposableAnnotations) -> Command:
     """Return the command which says that the pod's workload does not need the fixed worker's copy of its directory."""
-    # The annotation also allows the loss of whatever else the pod has, so the command must say that.
+    # The annotation also allows the loss of the pod's memory and emptyDirs, so the command's warning must name them.
     may_have_other_data = pod.empty_dir or pod.data_store_evidence or pod.has_data_store_port
     other_data = ", the memory and the files" if may_have_other_data else ""
     return marks.marking_command(marks.owner_of(pod), f"the old copy of {pod.read_only_host_path}{other_data}")

@@ -36,6 +36,7 @@ OOM_KILLED: Final = "OOMKilled"
 """The ``KubeletEviction.message`` of a kill by the kernel."""
 
 _RETENTION: Final = 2 * EVICTION_SERIES_WINDOW
+"""How long evictions for other resources are remembered. Any eviction must be younger than this to be recorded."""
 _RETENTION_FOR_MEMORY: Final = timedelta(hours=25)
 """Evictions for memory are remembered for over a day, so that a daily peak counts as a repetition."""
 _STALE_USAGE_FACTOR: Final = 1.5
@@ -96,7 +97,7 @@ def recent_evictions(snapshot: Snapshot) -> dict[str, KubeletEviction]:
 
     # This is a second pass, because it needs all evictions of an incident.
     if new_uids:
-        _raise_to_inferred_usage(snapshot, nodes, evictions, new_uids)
+        _increase_to_inferred_usage(snapshot, nodes, evictions, new_uids)
     return {uid: eviction for uid, eviction in evictions.items() if not _has_expired(eviction, snapshot.now)}
 
 
@@ -113,7 +114,7 @@ def _new_eviction(
 ) -> KubeletEviction | None:
     """Return a record of the pod's eviction, or None if that is already recorded, too old, or not the node's fault.
 
-    ``previous`` is the existing record of the same pod. A pod survives an OOM kill, so it can have several.
+    ``previous`` is the same pod's existing record, which the new one replaces: a pod can be OOM-killed many times.
     """
     if pod.oom_kill is not None and not pod.eviction:
         evicted_at: datetime | None
@@ -122,7 +123,7 @@ def _new_eviction(
             return None
         message = OOM_KILLED
     else:
-        evicted_at = pod.ready_since  # when it became unready
+        evicted_at = pod.ready_since  # the last change of its Ready condition, so when it became unready
         message = pod.eviction
 
     if evicted_at is None:
@@ -211,16 +212,16 @@ def _reading_or_peak(snapshot: Snapshot, pod: Pod) -> int:
         return snapshot.used_memory[pod.key]
     key = workload_key(snapshot, pod)
     peaks = snapshot.in_process_state.peak_memory.get(key) or snapshot.configmap.peak_memory.get(key)
-    return peaks[0].used_mib << 20 if peaks else 0
+    return peaks[0].used_mib << 20 if peaks else 0  # the daily peaks are sorted, highest first
 
 
 # Inferring the usage that readings have missed
 
 
-def _raise_to_inferred_usage(
+def _increase_to_inferred_usage(
     snapshot: Snapshot, nodes: dict[NodeName, Node], evictions: dict[str, KubeletEviction], new_uids: list[str]
 ) -> None:
-    """Raise ``used_bytes`` in ``evictions`` for each new eviction whose workload keeps running out of memory."""
+    """Increase ``used_bytes`` in ``evictions``, in place, for each new eviction that repeats an earlier one."""
     running_by_node: dict[str | None, list[Pod]] = defaultdict(list)
     for pod in snapshot.pods:
         if pod.phase == "Running":
@@ -261,7 +262,8 @@ def _inferred_usage(
 ) -> int:
     """Return the bytes that the node's other pods left for the evicted one, at most its limit.
 
-    Returns 0 if a larger pod was evicted in the same incident, or if another pod's usage is unknown.
+    For example, if the node has 7 GiB of usable memory and its other pods use 2 GiB, the result is 5 GiB. It is 0 if
+    another pod's usage is unknown, or if a larger pod was evicted in the same incident: only the largest is blamed.
     """
     usage_by_pod = _usage_of_pods_evicted_together(eviction, all_evictions)
     largest_pod = max(usage_by_pod, key=lambda pod_key: (usage_by_pod[pod_key], pod_key), default=None)

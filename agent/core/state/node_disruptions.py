@@ -38,7 +38,7 @@ STILL_BLOCKED_BY_DATA: Final = "data"
 
 
 class Urgency(IntEnum):
-    """How much a reason for removal overrides. Each rule in ``blocking_rules`` blocks only up to some urgency."""
+    """How urgent a reason for removal is. Each rule in ``blocking_rules`` blocks only up to some urgency."""
 
     CONSOLIDATION = 0
     """Consolidation, which only saves money. Nearly every rule blocks it."""
@@ -158,7 +158,7 @@ def policy_of(reason: ReasonCode) -> DisruptionPolicy:
 
 
 class _DrainMode(Enum):
-    """How hard a drain presses. That can change while it runs, whereas the reason for the removal stays the same."""
+    """Whether a drain waits for capacity. That can change while it runs, whereas the reason for the removal stays."""
 
     ORDINARY = auto()
     """Pods are evicted as other nodes can take them, until terminationGracePeriod ends."""
@@ -190,7 +190,7 @@ class NodeDisruption(msgspec.Struct, frozen=True):
     is_reclaimed: bool = False
     """Whether EC2 takes the instance away within ``SPOT_NOTICE``."""
     may_leave_pods_pending: bool = False
-    """Whether pods are evicted even if no other node can take them."""
+    """Whether pods are evicted even if no other node can take them. It can be True although the policy's is not."""
     cordoned_at: datetime | None = None
     """Since when kube-scheduler certainly binds no more pods to the node. None if it still may."""
     waits_after_pool_deletion: bool = False
@@ -235,6 +235,7 @@ class NodeDisruption(msgspec.Struct, frozen=True):
         is_pool_gone = _is_owner_pool_gone(claim, pool)
         reason = _removal_reason(claim, is_pool_gone=is_pool_gone)
         policy = policy_of(reason.code)
+        # A user's demand, such as deleting the Node, ends the wait that follows the deletion of the NodePool.
         if _is_removal_demanded(snapshot, claim, node, pool, policy, is_pool_gone=is_pool_gone):
             mode = _DrainMode.DEMANDED
         elif is_pool_gone and not node_health.is_under_repair(claim):
@@ -317,7 +318,8 @@ def _is_removal_demanded(
     is_node_deleted = node is not None and node.meta.deleted_at is not None
     if policy.may_leave_pods_pending or is_node_deleted:
         return True
-    # With the setting terminateFirst, a node is removed before its replacement if that needs the node's own slot.
+    # With the setting terminateFirst, a node is removed first if its replacement needs the node's *slot*: its place
+    # within a static pool's limit of nodes, or in a capacity reservation.
     may_terminate_first = snapshot.settings.terminate_first and not policy.is_consolidation
     if may_terminate_first and not is_pool_gone and why_replacement_needs_slot(claim, pool):
         return True
@@ -362,6 +364,8 @@ def drain_began_at(claim: NodeClaim) -> datetime | None:
     """Return when the node's drain began, or None if its NodeClaim is not deleted.
 
     That is the time of the deletion. But if data blocked the drain at first, it is the time at which that ended.
+    ``names.BLOCKED_BY_DATA_UNTIL`` is missing if data never did, is ``STILL_BLOCKED_BY_DATA`` while it does, and then
+    holds that time.
     """
     if claim.meta.deleted_at is None:
         return None
@@ -377,7 +381,10 @@ def is_annotated_blocked_by_data(claim: NodeClaim) -> bool:
 
 
 def _cordoned_at(claim: NodeClaim) -> datetime | None:
-    """Return the time of the Drained condition, which dates the cordon. None if that is missing or False."""
+    """Return the time of the Drained condition, which dates the cordon, or None if it is missing or False.
+
+    False means that the drain is suspended (see ``suspended_drains``).
+    """
     drained = claim.condition("Drained")
     if drained is None or drained.status == "False":
         return None

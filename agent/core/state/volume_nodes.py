@@ -39,8 +39,8 @@ class NodeLabelIndex:
                     nodes = self._nodes_by_value(requirement.key).get(value, [])
                     if len(nodes) != 1:
                         continue
-                    # An EBS volume is not on the disk of the only node in its zone. But without a driver, nothing
-                    # could attach the volume to a new node.
+                    # A match with one node can be chance: an EBS volume is not on the disk of the only node in its
+                    # zone. That takes a CSI driver, though. Without one, nothing could attach it to a new node.
                     if not (volume.driver and _could_match_new_node(requirement.key, value, nodes[0])):
                         node_names.add(nodes[0].name)
         return node_names
@@ -59,7 +59,7 @@ class NodeLabelIndex:
 
 def _could_match_new_node(label: str, value: str, node: Node) -> bool:
     """Return whether a new node could have this label too, although only ``node`` has it at present."""
-    if label in _SHARED_LABELS or value == "true":
+    if label in _SHARED_LABELS or value == "true":  # "true" is a flag, and does not identify a node
         return True
     # A driver may repeat the node's zone or region under a label of its own.
     return any(node.meta.labels.get(key) == value for key in (names.ZONE, names.ZONE_ID, names.REGION))

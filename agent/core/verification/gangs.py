@@ -32,15 +32,15 @@ def check_gangs_can_start(gangs: Iterable[Gang], result: SchedulingResult) -> No
     for launch in result.launches:
         pods_on_launches.update(launch.pods)
 
-    schedulable_pods = {placement.pod for placement in result.placements}
+    placed_or_delayed = {placement.pod for placement in result.placements}
     for failure in result.failures:
         if any(reason.code in _DELAY_CODES for _, reason in failure.reasons):
-            schedulable_pods.add(failure.pod)
+            placed_or_delayed.add(failure.pod)
 
     for gang in gangs:
-        if gang.count_placed(pods_on_launches) == 0:
+        if gang.count_placed(pods_on_launches) == 0:  # nothing is launched for it, so nothing is wasted
             continue
-        schedulable_count = gang.count_placed(schedulable_pods)
+        schedulable_count = gang.count_placed(placed_or_delayed)
         if schedulable_count < gang.needed:
             message = f"nodes are launched for gang {gang.name}, but only for {schedulable_count} of {gang.needed}"
             raise PlanInvalid(message, gang.pods)

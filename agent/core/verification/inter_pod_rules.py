@@ -5,6 +5,8 @@ selects are in each domain. For example, a spread of ``app=web`` over zones has 
 
 ``RuleBuilder`` creates the tables empty, and ``TableIndex`` finds those that select a pod. ``inter_pod_constraints``
 counts the pods in them, and checks the rules.
+
+This repeats ``scheduling/topology.py`` on purpose: a check that shared that code would share its bugs.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -37,9 +39,9 @@ class PodCounts(msgspec.Struct):
 
     topology_key: str
     selection: _PodSelection
-    """The pods that the rule is about. The table counts them, except in ``Rules.anti_affinity_owners``."""
+    """The pods that the rule selects. The table counts them, unless it is an *owner table* (see ``Rules``)."""
     counts: dict[str, int] = msgspec.field(default_factory=dict)
-    """By domain. A domain without such a pod has no entry."""
+    """By domain. Never store a 0: the checks take every key for a domain that has such a pod."""
     eligible_nodes: frozenset[str] | None = None
     """For a spread constraint, the nodes whose pods count. None for other rules, which count pods on all nodes."""
     domains: frozenset[str] = frozenset()
@@ -81,7 +83,7 @@ class Rules(NamedTuple):
     affinity_selects_itself: bool = False
     anti_affinity: tuple[PodCounts, ...] = ()
     anti_affinity_owners: tuple[PodCounts, ...] = ()
-    """For each of its anti-affinity terms, a table that counts the pods that *have* the term, such as this one.
+    """For each anti-affinity term, an *owner table*, which counts the pods that have the term, such as this one.
 
     Anti-affinity is symmetric: a pod that the term selects must stay out of the domains of those pods.
     """
@@ -102,7 +104,10 @@ class TableIndex:
     def counting_and_repelling(
         self, pod: Pod, label_set_id: int
     ) -> tuple[tuple[PodCounts, ...], tuple[PodCounts, ...]]:
-        """Return the tables that count the pod, and those that count other pods whose anti-affinity selects it."""
+        """Return the tables that count the pod, and those that count other pods whose anti-affinity selects it.
+
+        ``label_set_id`` is the pod's ``RuleBuilder.label_set_id``.
+        """
         tables = self._cache.get(label_set_id)
         if tables is None:
             counting = tuple(table for table in self.tables.selecting(pod) if is_selected(pod, table.selection))
@@ -257,7 +262,7 @@ class RuleBuilder:
 
 
 def _index_by_first_selector(tables: Iterable[PodCounts]) -> SelectorIndex[PodCounts]:
-    """Return an index that narrows down which tables may select a pod."""
+    """Return an index that narrows down which tables may select a pod. A selected pod matches the first pair too."""
     return SelectorIndex((table, *table.selection[0]) for table in tables)
 
 

@@ -51,10 +51,10 @@ def check_pods_rescheduled(
     for pod in moving_pods:
         placement = placements.get(pod.key)
         if placement is None:
-            is_stranded = pod.key not in known_unschedulable
+            lacks_target = pod.key not in known_unschedulable
         else:
-            is_stranded = placement.node in removed_nodes
-        if is_stranded and needs_replacement_capacity(cluster, pod):
+            lacks_target = placement.node in removed_nodes
+        if lacks_target and needs_replacement_capacity(cluster, pod):
             raise PlanInvalid(f"pod {pod.key} has no target node once node {pod.node_name} is removed", [pod.key])
     _check_attach_limits(cluster, placements, moving_pods)
 
