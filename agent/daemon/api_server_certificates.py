@@ -51,7 +51,7 @@ class ApiCertificates:
         recent = {names: seen for names, seen in self._seen.items() if now - seen.last_seen_at < FORGOTTEN_AFTER}
         if certificate:
             recent[certificate.names] = _SeenCertificate(certificate.ends_at, now)
-        self._seen = recent
+        self._seen = recent  # replaced as a whole, because ``problems`` reads it from another thread
         return True
 
     def problems(self) -> Iterator[Problem]:

@@ -100,7 +100,10 @@ def _describe_failure(return_code: int, stderr: str) -> str:
 
 
 class ConsolidationRunner:
-    """Starts consolidation searches when they are due, and collects their results. Only the loop's thread calls it."""
+    """Starts consolidation searches when they are due, and collects their results. Only the loop's thread calls it.
+
+    In the daemon, ``search`` is a ``SearchProcess``, and ``pool`` has the thread that waits for it.
+    """
 
     def __init__(
         self,
@@ -168,6 +171,7 @@ class ConsolidationRunner:
         now = self._clock()
         if self.is_running or now < self._paused_until:
             return
+        # Launches come first. ``provision`` is False while pending pods are being batched, so launches may follow.
         if not plan.consolidatable or plan.launches or not snapshot.provision:
             return
 
@@ -197,7 +201,10 @@ class ConsolidationRunner:
 
 
 def _search_inputs(snapshot: Snapshot, plan: Plan) -> object:
-    """Return the inputs of a search, except the time. Comparing them shows whether the cluster has changed."""
+    """Return the main inputs of a search. Comparing them shows whether the cluster has changed.
+
+    A change to a field that is not listed here is only noticed after ``REPEAT_UNCHANGED_AFTER``.
+    """
     return (
         plan.consolidatable,
         plan.excluded_target_nodes,

@@ -47,7 +47,8 @@ def main() -> None:
     try:
         result = search(sys.stdin.buffer.read())
     except MemoryError:
-        os.write(sys.stderr.fileno(), b"MemoryError\n")  # a traceback would need memory
+        # A traceback would need memory. ``consolidation_runner`` looks for this word.
+        os.write(sys.stderr.fileno(), b"MemoryError\n")
         os._exit(1)
     sys.stdout.buffer.write(result)
 

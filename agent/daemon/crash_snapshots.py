@@ -64,6 +64,7 @@ class CrashRecorder:
             self._directory.mkdir(mode=0o700, exist_ok=True)
 
             # The bug may come from the consolidation search in the subprocess, so the replay has to run that too.
+            # A snapshot that carries a search's result (``consolidated``) is replayed with that result instead.
             replayable = msgspec.structs.replace(snapshot, consolidate=snapshot.consolidated is None)
             path = self._directory / file_name
             path.write_bytes(snapshot_file.encode(replayable))

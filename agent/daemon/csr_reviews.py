@@ -64,7 +64,10 @@ _FIRST_PROBE_TIMEOUT_SECONDS: Final = 60.0
 
 
 class CsrReviewer:
-    """Reviews CSRs. If AWS does not respond, a review raises ``AwsError``, and the caller repeats it later."""
+    """Reviews CSRs. If AWS does not respond, a review raises ``AwsError``, and the caller repeats it later.
+
+    Reviews run in parallel, but the executor never runs two for the same node name at once.
+    """
 
     def __init__(
         self,
@@ -111,7 +114,7 @@ class CsrReviewer:
             return review_serving(request, instance, self._cluster)
 
         verdict = review_without_aws(request, self._cached_evidence())
-        if verdict is None:
+        if verdict is None:  # the verdict depends on the instance
             verdict = self._review_instance(request)
 
         # Remember an approval until the cache shows it, so that no second CSR for the node is approved meanwhile.
@@ -152,6 +155,7 @@ class CsrReviewer:
         needs_proof = self._verifier is not None and requires_attestation(
             request, instance, attested_only=self._attested_only
         )
+        # ``attested`` relaxes two checks, so with it, an approval is valid only after the proof below.
         evidence = replace(self._cached_evidence(), machine=instance, attested=needs_proof)
         verdict = review(request, evidence)
         # STS is called only for a CSR that has passed every other check.

@@ -17,7 +17,8 @@ def missing_annotations(claim: NodeClaim, notice: InterruptionNotice, now: datet
     """Return the annotations that the NodeClaim still needs for this notice; empty if it has them all.
 
     They record the time of the notice, the drain deadline, and the failed status check if there is one.
-    An annotation whose value is None is to be removed.
+    An annotation whose value is None is to be removed. ``notice.ends`` is when EC2 takes the instance or begins its
+    maintenance, or None if the notice gives no time.
     """
     if notice.kind == "rebalance":
         if names.REBALANCE in claim.meta.annotations:
@@ -48,11 +49,12 @@ def _maintenance_annotations(claim: NodeClaim, notice: InterruptionNotice, now: 
     start = notice.ends.replace(microsecond=0) if notice.ends is not None and notice.ends > now else None
 
     # Only EC2's full list of events can postpone or cancel the maintenance. A message from the queue may be about a
-    # second, later event, so it can only move the start earlier.
+    # second, later event, so it can only move the start earlier. Only notices from that list have ``is_over`` (no
+    # event is left) or ``is_next`` (this is the earliest event).
     is_authoritative = notice.is_over or (notice.is_next and start is not None)
     if not is_authoritative:
         if start is None:
-            # The maintenance may begin at any time, but the drain still gets an hour.
+            # The maintenance may begin at any time, but the drain still gets its lead time.
             start = now + DRAIN_LEAD_TIME
         has_earlier_start = recorded_start is not None and now < recorded_start <= start
         return {} if has_earlier_start else {names.MAINTENANCE: rfc3339(start)}

@@ -76,9 +76,12 @@ class LeaderElector:
             raise Fenced(f"the Lease is held by {self._lease.holder or 'nobody'}")
 
     def compete(self) -> float:
-        """Try once to renew or acquire the Lease, and return the seconds until the next try."""
+        """Try once to renew or acquire the Lease, and return the seconds until the next try.
+
+        A daemon whose fitness is "unsettled" competes as usual, but neither asks for a successor nor volunteers.
+        """
         fitness = self._health.fitness() if self._health is not None else "unsettled"
-        self._lease.wants_successor = fitness == "unfit"
+        self._lease.wants_successor = fitness == "unfit"  # the renewal writes this to the Lease
         if self._lease.held():
             self._lease.renew()
         else:

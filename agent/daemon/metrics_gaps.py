@@ -45,6 +45,7 @@ class MetricsGaps:
         self._reported_nodes: tuple[str, ...] = ()
         """The nodes that have had no metrics for ``_REPORT_AFTER``."""
         self._failing_since: datetime | None = None
+        """Since when the metrics API has been failing. None if it works, or if the cluster has none."""
         self._reported_error: KubeError | None = None
         """The metrics API's last error, once it has been failing for ``_REPORT_AFTER``."""
 

@@ -4,8 +4,9 @@ Resolving turns the selector terms into subnets, security groups, AMIs and capac
 template with its userData. That takes several calls to AWS, so a periodic job does it, and the control loop uses the
 last result. An EC2NodeClass is resolved at once when it changes, and otherwise every minute.
 
-Two terms are used here:
+Three terms are used here:
 
+* An EC2NodeClass is *resolving* from its creation or change until the job has resolved that version.
 * The *join facts* are what a node needs to join the cluster: its endpoint, CA and Kubernetes version.
 * The AMIs in ``status.amis`` are *pinned*: an EC2NodeClass keeps them when newer ones are published. They change when
   its ``amiRefresh`` schedule fires, or when somebody else writes other AMIs to the status. An edit of the selector
@@ -53,7 +54,7 @@ class ClassResolution(msgspec.Struct, frozen=True):
     """The last result of resolving one EC2NodeClass."""
 
     manifest: ParsedNodeClass
-    """The EC2NodeClass as it was when it was resolved."""
+    """The EC2NodeClass as it was when it was resolved. Its ``pinned`` has the AMIs of ``status.amis``."""
     resolved: ResolvedClass
     content: TemplateContent | None
     """The launch template, or None if the EC2NodeClass is not ready."""
@@ -106,7 +107,7 @@ class NodeClassCache:
         self._ami_refreshed_until: dict[str, datetime] = {}
         """For each EC2NodeClass: the time up to which its amiRefresh schedule has been handled."""
 
-        # Other parts of the daemon set the following attributes.
+        # ``PeriodicJobs`` sets ``facts``, ``cluster_tags`` and ``kubelet``. The daemon's setup sets the last one.
         self.cluster_tags: dict[str, str] = {}
         """The tag by which the cloud controller manager finds instances, copied from the cluster's existing ones."""
         self.kubelet = KubeletSettings()
@@ -239,7 +240,11 @@ class NodeClassCache:
         return min(read_times, default=None)
 
     def template_hashes(self) -> frozenset[str]:
-        """Return the hashes of the launch templates in use: one per EC2NodeClass and capacity type or reservation."""
+        """Return the hashes of the launch templates in use: one per EC2NodeClass and capacity type or reservation.
+
+        Housekeeping deletes other old templates, unless a NodeClaim's launch request names them. So these must be
+        built with the same steps as in ``act.launching``.
+        """
         with self._lock:
             resolutions = list(self._resolutions.values())
         templates: list[TemplateContent] = []
@@ -348,6 +353,7 @@ class NodeClassCache:
         name = manifest.meta.name
         spec = manifest.spec
         until = now.replace(microsecond=0)
+        # The first call only starts the clock: a firing from before this process started is not made up for.
         since = self._ami_refreshed_until.setdefault(name, until)
 
         if spec is not None and spec.ami_refresh and _fires_between(spec.ami_refresh, since, until):

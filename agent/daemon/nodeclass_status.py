@@ -37,7 +37,11 @@ def desired_status(
 def _merge_conditions(
     manifest: ParsedNodeClass, resolved: ResolvedClass, ecr_usage: Condition | None, clock: Callable[[], datetime]
 ) -> tuple[Condition, ...]:
-    """Return the stored conditions, updated with the resolved ones. Those come first, and the others by type."""
+    """Return the stored conditions, updated with the resolved ones.
+
+    The resolved conditions come first, and the others follow sorted by type. The order must be stable, because
+    ``status_differs`` compares lists.
+    """
     updates = list(resolved.conditions)
     if ecr_usage is not None:
         updates.append(ecr_usage)

@@ -50,7 +50,7 @@ def return_pod(context: EffectContext, action: ReturnPod) -> None:
 
 @effect
 def register_target(context: EffectContext, arn: str, action: SetTargetGroups) -> None:
-    assert context.targets is not None
+    assert context.targets is not None  # without that cache, a snapshot has no target groups to plan for
     context.targets.change(arn, action.instance, joins=True)
 
 
@@ -72,7 +72,8 @@ def record_target_groups(context: EffectContext, claim: ObjectRef, arns: Iterabl
 def set_target_groups(context: EffectContext, action: SetTargetGroups) -> None:
     """Register and deregister the instance, and record on its NodeClaim which changes succeeded.
 
-    An error for one target group does not stop the changes to the others. The first error is raised at the end.
+    ``action.join`` and ``action.leave`` have the ARNs of the target groups to register in and to deregister from. An
+    error for one group does not stop the changes to the others. The first error is raised at the end.
     """
     claim = cached_claim(context, action.claim)
     if claim is None:

@@ -103,21 +103,21 @@ def create_image(context: EffectContext, action: a.CreateImage) -> None:
 
 @effect
 def terminate_builder(context: EffectContext, action: a.TerminateBuilder) -> None:
-    """Terminate a builder. The EC2 client first checks that its tags still show that this cluster launched it."""
+    """Terminate the builder with the instance ID ``action.name``, if its tags show that this cluster launched it."""
     context.ec2.terminate(action.name)
     context.instance_poller.record_termination(names.InstanceId(action.name))
 
 
 @effect
 def deregister_image(context: EffectContext, action: a.DeregisterImage) -> None:
-    """Deregister a baked AMI. A later cycle deletes its EBS snapshot."""
+    """Deregister the baked AMI with the ID ``action.name``. A later cycle deletes its EBS snapshot."""
     with _recording_removal(context, action.name):
         context.baked_images.client.deregister(action.name)
 
 
 @effect
 def delete_snapshot(context: EffectContext, action: a.DeleteSnapshot) -> None:
-    """Delete the EBS snapshot of a deregistered AMI."""
+    """Delete the EBS snapshot with the ID ``action.name``, whose AMI has been deregistered."""
     with _recording_removal(context, action.name):
         context.baked_images.client.delete_snapshot(action.name)
 
@@ -128,7 +128,7 @@ def _recording_removal(context: EffectContext, resource_id: str) -> Iterator[Non
     try:
         yield
     except aws.NoCredentials:
-        raise  # says nothing about this resource, so the usual back-off applies
+        raise  # a kind of Denied that says nothing about this resource, so the usual back-off applies
     except (aws.Denied, aws.Invalid) as error:
         raise RemovalRefused(str(error), code=error.code, operation=error.operation) from error
     context.baked_images.record_removal(resource_id)
@@ -137,7 +137,8 @@ def _recording_removal(context: EffectContext, resource_id: str) -> Iterator[Non
 def launch_builder(context: EffectContext, action: a.LaunchBuilder) -> None:
     """Record the new bake on its EC2NodeClass, then launch the builder.
 
-    The request is never repeated. If its response is lost, either the builder is found by its tags or the bake fails.
+    The request is never repeated, so even throttling fails the bake. If the response is lost, either the builder is
+    found by its tags or the bake fails. ``action.name`` is the name of the EC2NodeClass.
     """
     class_name = names.ClassName(action.name)
     bake_id = action.records[action.architecture].bake
@@ -191,7 +192,7 @@ def handle_create_image(context: EffectContext, action: a.CreateImage) -> None:
     try:
         create_image(context, action)
     except aws.NoCredentials:
-        raise  # says nothing about this bake, so a later cycle tries again
+        raise  # a kind of Denied that says nothing about this bake, so a later cycle tries again
     except _REJECTIONS as error:
         # EC2 is eventually consistent: CreateImage may not know yet that the builder has stopped.
         is_about_builder_state = error.code == "IncorrectInstanceState" or "Instance is not in state" in str(error)

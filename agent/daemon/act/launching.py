@@ -12,7 +12,8 @@ The steps, in an order that must not change:
 Nothing is retried here. If EC2 rejects a request, ``context.learn`` tells the next decision which offerings (instance
 type, zone and capacity type) to avoid, and when the next attempt is due. Each ``@effect`` function makes one write.
 
-A *baked image* is an AMI that Joinery has prepared from a base image. It is tried on a *test node* before pods use it.
+A *baked image* is an AMI that Joinery has prepared from a base image. A *test node* runs no workloads: it either tries
+a baked image before pods use it, or is launched by `joinery try`.
 """
 
 from collections.abc import Iterable
@@ -139,7 +140,7 @@ def record_launch(
 def launch(context: EffectContext, action: Launch) -> None:
     """Create the NodeClaim, then make the first attempt to launch its instance."""
     claim = create_claim(context, action.draft)
-    # Test nodes do not count toward the launch rate limit, so that they cannot use up a launch that a pod needs.
+    # A baked image's test node does not count toward the launch rate limit, so it cannot use up a pod's launch.
     if not claim.tested_image:
         context.learn(ActionResult(claim_created_at=context.clock()))
 
@@ -218,7 +219,7 @@ def _start_attempt(
     try:
         template_id, template_version = ensure_template(context, content)
     except aws.AwsError as error:
-        if fleet.should_try_other_offerings(error, _claim_age(context, attempt.claim)):
+        if fleet.should_try_other_offerings(error, _time_waited(context, attempt.claim)):
             _avoid_pool(context, attempt, error)
         raise
 
@@ -300,11 +301,13 @@ def _instance_tags(
 def _send_request(context: EffectContext, claim: ObjectRef, request: LaunchRequest, *, is_retry: bool) -> None:
     """Send a launch request to EC2, and record the new instance or the rejection.
 
-    ``is_retry`` means that an earlier request for this NodeClaim has failed. If it is unknown whether EC2 launched the
-    instance, as after a timeout, the error is raised, and a later cycle sends the same request again.
+    ``is_retry`` means that an earlier request for this NodeClaim has failed. An error leads to one of three outcomes:
+    * EC2 has certainly launched nothing: the rejection is recorded, and a later cycle starts a new attempt.
+    * That is not certain, as after a timeout: the error is raised, and a later cycle sends the same request again.
+    * That is not certain, but the NodeClaim has waited too long: its offerings are avoided, and it is given up.
     """
     sent_at = context.clock()
-    failing_for = _claim_age(context, claim) if is_retry else timedelta(0)
+    failing_for = _time_waited(context, claim) if is_retry else timedelta(0)
     try:
         response = create_fleet(context, claim, request)
     except aws.CapacityUnavailable as error:
@@ -355,20 +358,20 @@ def _unavailable_offerings(
     context: EffectContext, request: LaunchRequest, errors: Iterable[FleetError]
 ) -> list[CapacityError]:
     """Return the offerings to avoid after EC2 has responded to the request with these capacity errors."""
-    is_test_node = request.tags.get(names.TAG_CLAIM, "").endswith(names.TEST_NODE_SUFFIX)
+    tests_baked_image = request.tags.get(names.TAG_CLAIM, "").endswith(names.TEST_NODE_SUFFIX)
     offerings: list[CapacityError] = []
     for error in errors:
         # A quota that is exhausted for a test node may be available again by the time that a pod needs it.
-        if is_test_node and error.code in aws.QUOTA_CODES:
+        if tests_baked_image and error.code in aws.QUOTA_CODES:
             continue
         offerings.extend(avoid_after_capacity_error(request, error, _avoid_until(context)))
     return offerings
 
 
-def _claim_age(context: EffectContext, claim: ObjectRef) -> timedelta:
-    """Return the age of the NodeClaim, or zero if it is unknown.
+def _time_waited(context: EffectContext, claim: ObjectRef) -> timedelta:
+    """Return how long the NodeClaim has waited for an instance, which is its age. Zero if that is unknown.
 
-    A NodeClaim of `joinery try` also gets zero, so that its failures never stop the NodePool from launching nodes.
+    The NodeClaim of a test node also gets zero, so that its failures never stop the NodePool from launching nodes.
     """
     cached = context.cache.get(CLAIMS, claim.name)
     if not isinstance(cached, NodeClaim) or cached.is_test_node or cached.meta.created_at is None:
@@ -396,14 +399,14 @@ def _record_rejection(
     *,
     has_avoided_offerings: bool = False,
 ) -> None:
-    """Record and report that EC2 rejected the request, and set the time of the next attempt.
+    """Record and report that EC2 rejected the request, and set the time of the next attempt (None means at once).
 
     ``has_avoided_offerings`` means that the caller has ruled out offerings for a reason other than a lack of capacity.
     """
     now = context.clock()
     lacks_capacity = isinstance(error, aws.CapacityUnavailable)
     needs_new_token_or_template = isinstance(error, aws.TokenSpent) or error.code.startswith("InvalidLaunchTemplate")
-    # The next request falls back to the base image.
+    # After a failure with a baked image, the next request falls back to the base image.
     used_baked_image = any(override.base_image_id for override in request.overrides)
     lost_reservation = isinstance(error, aws.Gone) and bool(request.reservation)
     # Backing off only helps if the next request will be the same as this one.

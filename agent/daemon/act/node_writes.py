@@ -84,7 +84,7 @@ def turn_off_source_dest_check(context: EffectContext, instance_id: str) -> None
 def sync_node(context: EffectContext, action: RegisterNode) -> ObjectRef:
     """Give the node its labels, annotations, finalizer and taints, and return a reference with its new version.
 
-    The node keeps the unregistered taint. It is also cordoned if the action says so.
+    The node keeps the unregistered taint until its pods are nominated. It is also cordoned if the action says so.
     """
     node = context.cache.get(NODES, action.node.name)
     finalizers = node.meta.finalizers if isinstance(node, Node) else ()
@@ -92,6 +92,7 @@ def sync_node(context: EffectContext, action: RegisterNode) -> ObjectRef:
     spec: dict[str, object] = {"taints": wire.taints((*action.taints, UNREGISTERED))}
 
     if action.cordon and isinstance(node, Node):
+        # The planner marks a starting node with this annotation, and ``uncordon`` removes it.
         cordon_reason = CordonReason.START if names.STARTUP_CORDON in annotations else CordonReason.BOOKING
         cordon_request = CordonRequest(CordonState.CORDONED, action.reason)
         cordon_change = build_cordon_write(node, None, cordon_reason, cordon_request, context.clock())
@@ -133,6 +134,7 @@ def lift_unregistered_taint(context: EffectContext, node: ObjectRef, action: Reg
 def uncordon(context: EffectContext, node: Node, claim: NodeClaim | None, reason: Reason) -> None:
     """Lift Joinery's cordon from a starting or booked node, and remove the annotation that says it is starting."""
     patch: dict[str, Any] = {"metadata": {"resourceVersion": node.meta.resource_version, "annotations": {}}}
+    # START also does for a booked node: an uncordon ignores the CordonReason. None means that nothing has to change.
     cordon_change = build_cordon_write(node, claim, CordonReason.START, request_uncordon(reason), context.clock())
     if cordon_change is not None:
         taints = node.taints
@@ -148,7 +150,7 @@ def uncordon(context: EffectContext, node: Node, claim: NodeClaim | None, reason
 
 @effect
 def end_booking(context: EffectContext, booked: BookedNode) -> None:
-    """Remove any booking from the NodeClaim, and record on it which pods were nominated to its node."""
+    """Record on the NodeClaim which pods are nominated to its node, and remove its booking if it has one."""
     pod_keys = [f"{pod.namespace}/{pod.name}" for pod in booked.pods]
     annotations = {names.BOOKED_FOR: None, names.LAUNCHED_FOR_PODS: msgspec.json.encode(pod_keys).decode()}
     patch = {"metadata": {"uid": booked.claim.uid, "annotations": annotations}}
@@ -246,7 +248,7 @@ def taint_disrupted(
 
 def _needs_disrupted_taint(node: Node, *, stays_in_load_balancers: bool) -> bool:
     if stays_in_load_balancers:
-        # Either taint will do. A node that has Karpenter's is never switched back to Joinery's.
+        # ``is_disrupted`` accepts either taint, so a node that has Karpenter's is never switched back to Joinery's.
         return not node.is_disrupted
     return not node.has_taint(names.DISRUPTED_TAINT)
 
@@ -281,7 +283,7 @@ def _retry_on_conflict(context: EffectContext, node: Node, write: Callable[[Node
 
 @effect
 def lift_disrupted_taint(context: EffectContext, node: Node) -> None:
-    """Remove the disrupted taint, so that pods can be scheduled on the node again."""
+    """Remove the disrupted taint, Karpenter's or Joinery's, so that pods can be scheduled on the node again."""
     spec = {"taints": wire.taints(node.undisrupted_taints)}
     _patch_node(context, node.name, {"metadata": {"resourceVersion": node.meta.resource_version}, "spec": spec})
 
@@ -307,7 +309,7 @@ def date_deadline(context: EffectContext, claim: ObjectRef, deadline: datetime) 
     context.cache.wrote(CLAIMS, response)
 
 
-# The handlers of actions.
+# The handlers, which ``executor`` calls for the plan's actions.
 def register_node(context: EffectContext, action: RegisterNode) -> None:
     """Register a node: sync it with its NodeClaim, nominate its pods, remove the unregistered taint, set Registered."""
     claim = context.cache.get(CLAIMS, action.claim.name)
@@ -453,7 +455,7 @@ def fetch_pods_on_node(context: EffectContext, node_name: str) -> Iterator[Pod]:
         yield from wire.pods(page)
 
 
-def _unexpected_pod(context: EffectContext, node_name: str, expendable: tuple[str, ...]) -> Pod | None:
+def _unexpected_pod(context: EffectContext, node_name: str, expendable: tuple[names.PodKey, ...]) -> Pod | None:
     """Return a pod on the node that would have to be rescheduled, or None if there is none.
 
     The pods named in ``expendable`` are ignored, because the decision has already taken them into account.
