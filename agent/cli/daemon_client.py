@@ -14,6 +14,7 @@ from agent.kube.kubeconfigs.context import context_of
 from agent.report.serving.status_client import DaemonUnreachable, query_daemon, read_listen_address
 
 NO_DAEMON_HERE = "this is not the daemon's host"
+"""Callers compare the text of a ``DaemonUnreachable`` with this one, and then fall back without telling the user."""
 _LOCAL_ADMIN_KUBECONFIG = "/etc/kubernetes/admin.conf"
 """kubeadm's kubeconfig on a control-plane node. It belongs to the same cluster as the daemon on that node."""
 
@@ -23,8 +24,9 @@ def request_from_daemon(url_path: str, settings_path: str, kubeconfig: str | Non
 
     Args:
         url_path: Such as "/api/v1/leader".
-        settings_path: The settings file, which has the daemon's address.
-        kubeconfig: If given, the daemon must belong to this kubeconfig's cluster.
+        settings_path: The settings file, which has the daemon's address. ``SETTINGS``, the default path, counts as
+            not chosen by the user.
+        kubeconfig: If given, the daemon must belong to this kubeconfig's cluster. None may fall back on $KUBECONFIG.
         address: Overrides the address in the settings.
 
     Raises:

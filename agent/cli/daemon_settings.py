@@ -50,7 +50,10 @@ def load_settings(path: str, kubeconfig: str | None) -> Settings:
 
 
 def load_settings_if_any(path: str, kubeconfig: str | None) -> Settings | None:
-    """Like ``load_settings``, but return None if there are no settings, as before an installation."""
+    """Like ``load_settings``, but return None if there are no settings, as before an installation.
+
+    A file that the user has named, but that does not exist, also gives None. The cluster's copy is not tried then.
+    """
     if path != SETTINGS and not os.access(path, os.F_OK):
         return None
     try:
@@ -94,7 +97,10 @@ def read_decision_settings(path: str) -> DecisionSettings | None:
 
 
 def read_settings_copy(api: KubeApi) -> Settings | None:
-    """Return the cluster's copy of the settings; None if it is missing, forbidden or invalid. Raises ``KubeError``."""
+    """Return the cluster's copy of the settings; None if it is missing, forbidden or invalid. Raises ``KubeError``.
+
+    Unlike ``load_recorded_settings``, this caches nothing and prints no note.
+    """
     try:
         recorded = read_settings(api)
     except Denied, SettingsError:
@@ -107,7 +113,8 @@ def build_empty_snapshot(api: KubeApi, path: str) -> tuple[Snapshot, str]:
 
     The second result is a note for the user if default settings had to be assumed, or else "". Raises ``KubeError``.
     """
-    # Whether the daemon's ClusterRole allows hand-overs. None means unknown.
+    # Whether the daemon's ClusterRole allows hand-overs. It is None, with the cause in ``why_unknown``, if the role is
+    # missing or cannot be read.
     try:
         is_granted = is_hand_over_granted(api)
         why_unknown = "Joinery is not installed"

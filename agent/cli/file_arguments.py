@@ -37,7 +37,7 @@ def expand_directories(
 
     Args:
         files: The values of -f.
-        *other_files: The command's other file arguments. They are only validated, not returned.
+        *other_files: The command's other file arguments, None where omitted. They count only for the errors below.
         also_include: Returns True for a file in a directory that should be read although it has no Kubernetes objects.
 
     Raises:
@@ -56,7 +56,7 @@ def expand_directories(
     return tuple(expanded)
 
 
-def _expand_directory(argument: str, is_also_wanted: Callable[[str], bool]) -> list[str]:
+def _expand_directory(argument: str, also_include: Callable[[str], bool]) -> list[str]:
     """Return the manifests in a directory, sorted, or ``[argument]`` if it is not a directory.
 
     Prints notes about the files and subdirectories that are skipped.
@@ -74,7 +74,7 @@ def _expand_directory(argument: str, is_also_wanted: Callable[[str], bool]) -> l
     manifests = []
     skipped_files = []
     for path in filter(_is_yaml_or_json, entries):
-        if _may_have_objects(path) or is_also_wanted(str(path)):
+        if _may_have_objects(path) or also_include(str(path)):
             manifests.append(str(path))
         else:
             skipped_files.append(path.name)
@@ -102,8 +102,8 @@ def _may_have_objects(path: Path) -> bool:
     except click.ClickException:
         return True  # so that the error is reported when the file is read
 
-    # Most files need no parsing. But the copy of Joinery's settings in Git, agent.yaml, also has these fields: it is
-    # disguised as an empty List, so that GitOps tools can apply its directory.
+    # Most files need no parsing. The exception is agent.yaml, the copy of Joinery's settings in Git. It has apiVersion,
+    # kind and "items: []" next to the settings, so that GitOps tools take it for an empty List. It must be skipped.
     may_be_settings = "items: []" in text
     if _has_two_fields(_TOP_LEVEL_FIELD, text) and not may_be_settings:
         return True

@@ -55,7 +55,7 @@ from agent.report.records.dry_run_totals import DryRunTotals, sum_dry_run
 from agent.report.records.jsonl_file import read_lines
 from agent.report.records.replay_comparison import BeforeAndAfter
 
-_SHIPPED_PRICES_NOTE: Final = (
+_BUNDLED_PRICES_NOTE: Final = (
     "these are Joinery's bundled prices, with spot at its maximum, the on-demand price; for the daemon's prices, run "
     "this on its host without -f"
 )
@@ -64,7 +64,7 @@ _DEFAULT_PERIOD: Final = timedelta(days=7)
 
 
 class _Comparison(NamedTuple):
-    """Two replays of the same pods. The fields are in the order of the parameters in ``replay_comparison``."""
+    """Two replays of the same pods. Keep the order of the fields: they are unpacked into ``replay_comparison``."""
 
     before: ReplayResult
     """Without the edits."""
@@ -147,6 +147,7 @@ def report(
     if publish and not has_edits:
         raise click.UsageError("--publish requires --with, --without or --replace-fixed")
     if record is None:
+        # On another computer, this downloads the records over SSH, and the paths lead to temporary copies.
         loaded_settings = settings_with_records(settings, folder, None)
         demand_file = demand_path(loaded_settings)
         dry_run_file = Path(loaded_settings.observe_record)
@@ -180,8 +181,8 @@ def _read_records(
 ) -> tuple[DryRunTotals | None, RecordedDemand | None]:
     """Return the totals of the dry-run record and the content of the demand record; None for one that has no data.
 
-    ``is_single_file`` means that both paths are the file from --record, which may be either kind of record. Raises
-    ``ClickException`` if neither record has data for the period.
+    ``is_single_file`` means that both paths are the file from --record. It is read as a dry-run record only if it is no
+    demand record. Raises ``ClickException`` if neither record has data for the period.
     """
     demand = None
     demand_error = None
@@ -281,7 +282,8 @@ def _headroom_proposals(
     start = max(demand.began, since or demand.ended - _DEFAULT_PERIOD)
     if since is None:
         affordable_start = choose_quick_period_start(demand.lifetimes, start, demand.ended)
-        # A replay starts without nodes, so its waits during WARM_UP do not count. A shorter replay would show nothing.
+        # A replay starts without Joinery's nodes, so the waits in its first minutes (WARM_UP) do not count. Give up if
+        # the period would have to be cut to less than that.
         if affordable_start > max(start, demand.ended - WARM_UP):
             plan_options.show_notes(
                 ["replaying this many pods is slow; to get a headroom proposal: `joinery report --since 24h`"]
@@ -320,12 +322,15 @@ def _pods_alive_after(demand: RecordedDemand, moment: datetime) -> list[PodLifet
 def _snapshots_before_and_after(
     demand: RecordedDemand, edits: ProposedEdits, files: tuple[str, ...]
 ) -> tuple[Snapshot, Snapshot]:
-    """Return the cluster without the edits and with them, each with the recorded fixed nodes and DaemonSets."""
+    """Return the cluster without the edits and with them, each with the recorded fixed nodes and DaemonSets.
+
+    The manifests before the edits come from ``files`` (-f), or from the live cluster if that is empty.
+    """
     plan_input = PlanInput(files=files, catalog=None, now=None, settings=(), kubeconfig=None, snapshot=None)
     snapshots = read_edited_snapshots(plan_input, edits)
-    uses_shipped_prices = snapshots.bundled_types is not None
-    if uses_shipped_prices:
-        plan_options.show_notes([_SHIPPED_PRICES_NOTE])
+    uses_bundled_prices = snapshots.bundled_types is not None
+    if uses_bundled_prices:
+        plan_options.show_notes([_BUNDLED_PRICES_NOTE])
     before = msgspec.structs.replace(snapshots.before, nodes=demand.fixed, daemonsets=demand.daemonsets)
     after = msgspec.structs.replace(snapshots.after, nodes=demand.fixed, daemonsets=demand.daemonsets)
     return before, after
@@ -349,7 +354,8 @@ def _replay_before_and_after(
 
     start = demand.began
     if since is None:
-        # Shorten the period to what can be replayed quickly, but not to less than WARM_UP.
+        # Shorten the period to what can be replayed quickly. Unlike a headroom proposal, a comparison is never skipped:
+        # it covers at least the last WARM_UP of the record, however slow that is.
         affordable_start = choose_quick_period_start(demand.lifetimes, start, demand.ended)
         start = max(start, min(affordable_start, demand.ended - WARM_UP))
     if start > demand.began:

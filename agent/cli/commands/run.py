@@ -48,6 +48,7 @@ def run(settings: str, kubeconfig: str | None, dry_run: bool, once: bool) -> Non
         structlog.get_logger(__name__).warning("settings.empty", setting=name, means="unset")
 
     daemon = _create_daemon(loaded_settings, kubeconfig, RunOptions(dry_run=dry_run, once=once))
+    # The journal writes the log and Events. `kubectl describe` finds a namespace's Events only by its UID.
     daemon.journal.namespace_uid = lambda name: _namespace_uid(daemon.cache.get("namespaces", name))
     if not once:
         reporter = Reporter(

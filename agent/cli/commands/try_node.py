@@ -75,9 +75,9 @@ _DEFAULT_TIMEOUTS: Final = {
     "peer": 120,
     "pull": 180,
 }
-"""In seconds, by step."""
+"""In seconds, by step. A new step needs an entry here, or it counts as one of the ``_JOIN_STEPS``."""
 _JOIN_STEPS: Final = tuple(step for step in STEPS if step not in _DEFAULT_TIMEOUTS)
-"""The steps from boot to join. They get the setting registrationTimeoutSeconds, which applies to any node."""
+"""The steps "boot", "packages" and "join". Each defaults to the daemon's setting registrationTimeoutSeconds."""
 _MAX_TIMEOUT_SECONDS: Final = 7200
 _LIFETIME_MARGIN_SECONDS: Final = 60
 """How much longer than all its steps' timeouts the test node may live."""
@@ -141,6 +141,7 @@ def try_(
             wait_until_ready(api, loaded_settings, pool_name)
             # Fail now if the user may not list instances, and so could not verify that the test instance is terminated.
             ec2.list_instances()
+            # A failed check does not stop the trial. It only changes the command that is suggested at the end.
             checks_passed = check_installation(
                 settings, loaded_settings, find_admin_kubeconfig(kubeconfig), session, pool_name
             )
@@ -156,6 +157,7 @@ def try_(
                 snapshot, pool = trial_snapshot(settings, kubeconfig, pool_name)
                 launch = _require_same_offering(launch, cheapest_launch(snapshot, pool))
 
+            # The daemon launches the instance for this NodeClaim, and deletes the NodeClaim at this deadline.
             claim_draft = as_test_node(launch.draft, utc_now() + max_lifetime)
             choose_probe_targets = partial(select_probe_targets, api, session, pool, pull or "")
             trial = NodeTrial(api, ec2, claim_draft, loaded_settings.namespace, image, choose_probe_targets)
@@ -208,6 +210,7 @@ def _confirm() -> None:
 
 def _require_same_offering(agreed: Launch, launch: Launch) -> Launch:
     """Return ``launch`` if it has the same offering and price as ``agreed``. Otherwise raise ``TrialSetupError``."""
+    # This compares the text that the user has agreed to, so a field that is not in that text may differ.
     if _describe_offering(launch) != _describe_offering(agreed):
         raise TrialSetupError(
             f"the cheapest instance has changed to {_describe_offering(launch)}; run the command again"
@@ -240,7 +243,7 @@ def _run_trial(
             if was_interrupted:
                 _print_line("\ninterrupted; terminating the instance first")
         finally:
-            observed = copy(trial.observed)  # the state before the cleanup, for the bug report
+            observed = copy(trial.observed)  # the bug report needs the state before the cleanup
             finished_at = time.monotonic()
             cleanup = trial.clean_up()
         cleanup_outcome = StepOutcome("give back", time.monotonic() - finished_at, cleanup.message, cleanup.failure)

@@ -136,6 +136,7 @@ def _read_kubelet_versions(api: KubeApi) -> dict[str, dict[str, str]]:
 
 
 def _older_nodes(version_by_node: Mapping[str, str], target_version: str) -> dict[str, str]:
+    """Return the kubelet version of each node that is older than the target, by node name."""
     return {node: version for node, version in version_by_node.items() if is_older(version, target_version)}
 
 
@@ -155,8 +156,8 @@ def _print_nodes_left_out(
 def _retry_failed_upgrades(api: KubeApi, old_nodes: set[str], target_version: str) -> None:
     """Let those of the old nodes drift again that were launched for the target version, but did not get it.
 
-    The daemon does not retry by itself, because it cannot know when the package repository has the release. It takes
-    the annotation on the NodeClaim to mean that the upgrade was tried, so this removes that annotation.
+    The daemon does not retry by itself, because it cannot know when the package repository has the release. On a
+    NodeClaim, ``names.KUBERNETES_VERSION`` tells the daemon that the upgrade was tried, so this removes the annotation.
     """
     for claim in _list_objects(api, api_paths.node_claims()):
         was_launched_for_target = claim.metadata.annotations.get(names.KUBERNETES_VERSION) == target_version

@@ -2,7 +2,8 @@
 
 The userData is rendered from three inputs: the EC2NodeClass, the daemon's settings, and the *join facts*, which are
 what `kubeadm join` must know about the cluster, such as its endpoint, CA and version. The class and the facts come from
-the cluster, or from files. With files for both, the command works offline.
+the cluster, or from files. With files for both, the command works offline, and cannot check whether the cluster pulls
+images from ECR, which also changes the userData.
 """
 
 import sys

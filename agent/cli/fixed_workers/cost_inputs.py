@@ -74,8 +74,9 @@ def read_cost_inputs(
 ) -> CostInputs:
     """Read the inputs from the cluster and AWS. If the cluster cannot be read, print a note and use the snapshot alone.
 
-    ``prices`` has each fixed worker's price in nano-dollars per hour, by node name. ``preview`` is given for a cluster
-    without NodePools; it already has the workers, and the EC2NodeClasses that `joinery import node` would write.
+    ``prices`` has each fixed node's price in nano-dollars per hour, by node name. It has a key for every fixed node, so
+    it is also passed on as the list of their names. ``preview`` is given for a cluster without NodePools; it already
+    has the workers, and the EC2NodeClasses that `joinery import node` would write.
     """
     try:
         with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api, ExitStack() as stack:
@@ -117,7 +118,7 @@ def read_cost_inputs(
 
     tools = {uid: detect_deploying_tool(manifest["metadata"]) for uid, manifest in workloads.items()}
     inputs = CostInputs(facts, extras=None, containers=containers, tools=tools)
-    # Without access to EC2, a worker is described from its Node object, which says nothing about its disks.
+    # Without access to EC2, a worker's ``instance`` is a stub made from its Node. That has no ImageId, and no disks.
     all_described_by_ec2 = all("ImageId" in worker.instance for worker in workers)
     if not all_described_by_ec2 or (preview is not None and not workers):
         return inputs
@@ -126,7 +127,8 @@ def read_cost_inputs(
 
 def cost_inputs_from_snapshot(snapshot: Snapshot, prices: Mapping[str, int]) -> CostInputs:
     """Return the inputs as far as the snapshot alone tells them. ``prices`` is as for ``read_cost_inputs``."""
-    # Without a description of the volumes, assume that a tainted node with any PersistentVolumeClaim stores data.
+    # An attached volume follows its pod to another node, so it counts as the node's data only if a taint sets the node
+    # aside for that pod. ``describe_worker_data`` has the same rule. Here, any PVC counts as attached.
     tainted_nodes = {node.name for node in snapshot.nodes if node.taints}
     data_by_node: dict[str, str] = {}
     for pod in snapshot.pods:
@@ -135,7 +137,7 @@ def cost_inputs_from_snapshot(snapshot: Snapshot, prices: Mapping[str, int]) -> 
 
     measured = MeasuredUsage.of(snapshot.used_memory, {})
     measured = msgspec.structs.replace(measured, why_untainted=why_untainted(snapshot, measured))
-    traffic = find_direct_traffic(snapshot, prices, {}, None)
+    traffic = find_direct_traffic(snapshot, prices, {}, None)  # finds only host ports
     return CostInputs(FixedWorkerFacts(prices, data_by_node, measured, traffic_messages=traffic, autoscaled=None))
 
 

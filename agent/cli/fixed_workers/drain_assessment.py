@@ -43,8 +43,9 @@ class DrainAssessment(NamedTuple):
     """It includes any taints that the daemon has put on full workers during the check."""
     drainable_nodes: list[Node]
     prediction: ReplacementForecast
-    """Where the pods of ``drainable_nodes`` would go. If there are none, it is the last prediction that was made."""
+    """Where the pods of ``drainable_nodes`` would go. If all nodes are blocked, it is for some or all of those."""
     usage: MeasuredUsage
+    """The memory and CPU usage that this command has measured, which may be more than the daemon knows."""
     traffic_warnings: Mapping[str, str]
     """By node name, a warning about traffic that is sent to the node's address."""
 
@@ -52,7 +53,11 @@ class DrainAssessment(NamedTuple):
 def assess_drain(
     api: KubeApi, snapshot: Snapshot, requested_nodes: Sequence[Node], settings_path: str, *, dry_run: bool
 ) -> DrainAssessment:
-    """Find out which of the nodes can be drained, and print why each other node is blocked."""
+    """Find out which of the nodes can be drained, and print why each other node is blocked.
+
+    There are two passes. The first drops single nodes for their own blockers. The second checks memory for the rest
+    together, so it drops all of them or none, except those whose replacement has already begun.
+    """
     requested_names = names_of(requested_nodes)
     prediction = forecast_replacement(snapshot, requested_names)
     address_uses = read_address_uses(api, snapshot, requested_names)
@@ -87,16 +92,18 @@ def _without_blocked_nodes(
     for unmovable in prediction.unmovable:
         blockers.append((str(unmovable.pod.node_name), f"pod {unmovable.pod.key} {unmovable.message}"))
 
-    cost_by_node = {}
+    cost_phrase_by_node: dict[str, str] = {}
     if blockers:
         for priced_node in status_of(snapshot).nodes:
             if priced_node.price_per_hour:
-                cost_by_node[priced_node.name] = f", and costs {format_monthly(priced_node.price_per_hour)} a month"
+                cost_phrase_by_node[priced_node.name] = (
+                    f", and costs {format_monthly(priced_node.price_per_hour)} a month"
+                )
 
     cluster = ClusterState.of(snapshot)
     message_by_node: dict[str, UserMessage] = {}
     for name, reason in blockers:
-        title = f"node {name} cannot be replaced{cost_by_node.get(name, '')}"
+        title = f"node {name} cannot be replaced{cost_phrase_by_node.get(name, '')}"
         message = UserMessage.of(reason, title=title, level="fail")
         message = _with_all_disposable_commands(cluster, names.NodeName(name), message)
         if name in message_by_node:
@@ -117,10 +124,11 @@ def _with_all_disposable_commands(
 ) -> UserMessage:
     """Extend a message about pods' data so that it lists every command that is needed to unblock the node.
 
-    These commands mark a workload as *disposable*, which allows the loss of the data in its memory and emptyDirs. The
-    message is returned unchanged if it offers no command or another kind, or if a local volume blocks the node too.
+    These commands mark a workload as *disposable*, which allows the loss of the data in its memory, emptyDirs and
+    hostPath directories. The message is returned unchanged if they would not be enough: if it suggests none of them,
+    if it also suggests some other command, or if a local volume blocks the node too.
     """
-    step_by_command = {}
+    step_by_command: dict[str, Instruction] = {}
     for pod in cluster.pods_by_node.get(node_name, ()):
         if has_guessed_data(cluster, pod):
             steps = split_into_instructions(str(mark_disposable_command(cluster, pod)))

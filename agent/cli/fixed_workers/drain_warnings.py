@@ -41,6 +41,7 @@ def print_drain_warnings(api: KubeApi, assessment: DrainAssessment, settings_pat
     usage = assessment.usage
     node_names = {node.name for node in nodes}
     warnings = list(_memory_request_warnings(snapshot, node_names, usage))
+    # ``unschedulable`` are the pods that would get no node. With any, the prediction does not cover the whole drain.
     if nodes and not prediction.unschedulable:
         warnings += read_removal_warnings(
             snapshot, names_of(nodes), prediction.pods_losing_spread, settings_path, kubeconfig
@@ -53,10 +54,14 @@ def print_drain_warnings(api: KubeApi, assessment: DrainAssessment, settings_pat
 
 
 def _memory_request_warnings(snapshot: Snapshot, node_names: Collection[str], usage: MeasuredUsage) -> Iterator[str]:
-    """Yield a warning for each group of pods on these nodes that may get too little memory when they are moved."""
+    """Yield a warning for each group of pods on these nodes that may get too little memory when they are moved.
+
+    A pod's *excess* is the memory that it uses beyond its request. The daemon sizes new nodes for the excess that it
+    knows of, but kube-scheduler ignores all excess.
+    """
     all_pods = with_used_memory(snapshot).pods
     pods = [pod for pod in all_pods if pod.node_name in node_names and is_reschedulable(pod)]
-    # Without `why_untainted`, this finds only the pods whose memory use the daemon really does not know.
+    # If ``why_untainted`` is set (full workers lack their taint), this returns every pod with an excess. So clear it.
     unknown_to_daemon = find_underestimated_pods(snapshot, msgspec.structs.replace(usage, why_untainted=""))
 
     without_request = [pod.key for pod in pods_without_memory_request(pods) if pod.key not in unknown_to_daemon]

@@ -43,7 +43,8 @@ def with_taint_status(
 ) -> MeasuredUsage:
     """Return ``measured`` with ``why_untainted`` set: why the remaining full workers are not tainted, or "".
 
-    ``is_preview`` means that the cluster has no NodePools yet, so a daemon is not expected. Raises ``KubeError``.
+    ``nodes_to_remove`` need no taint. ``is_preview`` means that the cluster has no NodePools yet, so a daemon is not
+    expected. Raises ``KubeError``.
     """
     no_leader = "" if is_preview else _no_leader_message(api, settings_file)
     reason = why_untainted(snapshot, measured, no_leader, nodes_to_remove, is_preview=is_preview)

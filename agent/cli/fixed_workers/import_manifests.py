@@ -79,7 +79,8 @@ def load_import_settings(
 class WorkerImport:
     """The NodePools, EC2NodeClasses and IAM policies for more nodes like the existing workers.
 
-    Get one from ``open_worker_import``, which prints ``messages`` and ``notes`` at the end.
+    Get one from ``open_worker_import``, which prints ``messages`` and ``notes`` at the end. The methods and the
+    callers both append to those lists.
     """
 
     def __init__(self, context: ClusterWithManifests, node_names: Sequence[str]) -> None:
@@ -108,6 +109,7 @@ class WorkerImport:
             changed_pools=outdated_pools,
         )
         """The new manifests, and what the conversion has found out."""
+        # This annotates the NodePools in place with their workers' traits, for a later ``find_outdated_pools``.
         record_traits(self.imported.manifests, self._inventory.workers)
 
         for finding in outdated_pools.values():
@@ -138,7 +140,8 @@ class WorkerImport:
             raise MissingDescription(_NO_WORKER)
         self.messages += replace(self._context, manifests=manifests).run_comparison_checks()
 
-        # A pool's floor is the least memory that its instance types may have. It is higher without metrics.
+        # A pool's floor is the least memory that its instance types may have. ``mib`` is the floor in the manifest, and
+        # ``measured_mib`` what it would be if metrics-server measured the pods.
         floors = self.imported.memory_floors
         if pools_with_high_floor := [name for name, floor in floors.items() if floor.mib > floor.measured_mib]:
             # A comment in the YAML says this too, but a user who pipes the manifests into kubectl never sees it.
@@ -211,7 +214,7 @@ def print_import(node_names: Sequence[str], iam_format: str | None, settings: Se
         if importer.new_pool_names:
             next_command = f"{shell_quote('joinery', 'import', 'node', *node_names)} | kubectl apply -f -"
         else:
-            importer.add_worker_notes()
+            importer.add_worker_notes()  # they say why there is no new NodePool
             next_command = "joinery check"
         roles = importer.roles(importer.imported.manifests)
         script = as_shell(roles, settings.region) + iam_script_footer(next_command)
@@ -237,7 +240,7 @@ def _skipped_workers_message(data_by_node: Mapping[str, str]) -> UserMessage:
 def _with_floor_comment(pool_yaml: str, floor: MemoryFloor) -> str:
     """Return a NodePool's YAML with a comment above its requirement for minimum memory, which explains the value."""
     lines = pool_yaml.splitlines()
-    # ``dump_manifest`` writes each requirement on one line, in flow style.
+    # Every imported NodePool has this requirement, and ``dump_manifest`` writes it on one line, in flow style.
     index = next(index for index, line in enumerate(lines) if f"key: {names.INSTANCE_MEMORY}," in line)
     indentation, _, _ = lines[index].partition("-")
     prefix = f"{indentation}# "

@@ -96,6 +96,7 @@ def preview_imported_pools(
 
 def _preview_from_aws(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> ImportPreview:
     """Return a preview from what AWS allows to be read. Raises ``AwsError`` or ``NoRegion`` if it finds no instance."""
+    # Only this first read is required. The prices and the workers' details below each have a fallback.
     workers = read_workers(api, session)
     if not workers:
         raise NoRegion(f"no instance in {session.region} is a node of the cluster; check --region and AWS_PROFILE")

@@ -75,7 +75,7 @@ def list_idle_workloads(api: KubeApi) -> list[IdleWorkload]:
     """Return the workloads that may have no pods at times. After an error, print a note and return those read."""
     workloads: list[IdleWorkload] = []
     try:
-        workloads.extend(read_idle_workloads(api))
+        workloads.extend(read_idle_workloads(api))  # unlike list(), this keeps what was yielded before an error
     except KubeError as error:
         show_notes([f"cannot check whether a workload without pods needs one of these nodes: {error}"])
     return workloads
@@ -112,7 +112,7 @@ def measure_pod_usage(
     If the metrics API works but omits some nodes, their kubelets are asked directly.
     """
     usage = measure_pods(api, nodes, namespace)
-    if not usage.has_metrics_api or usage.note:
+    if not usage.has_metrics_api or usage.note:  # a note already says what could not be measured
         return usage
     unmeasured = unmeasured_nodes(nodes, snapshot.pods, usage.pods)
     if not unmeasured:
@@ -151,5 +151,5 @@ def measure_cluster_usage(api: KubeApi, snapshot: Snapshot) -> tuple[MeasuredUsa
     except KubeError as error:
         show_notes([f"cannot read the memory usage of the nodes' system processes: {error}"])
 
-    bytes_by_pod = usage.pods | snapshot.used_memory
+    bytes_by_pod = usage.pods | snapshot.used_memory  # where both have a pod, the snapshot's reading wins
     return MeasuredUsage.of(bytes_by_pod, bytes_by_node, usage.cpu), usage.has_metrics_api

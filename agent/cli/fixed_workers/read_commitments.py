@@ -5,7 +5,7 @@ before `joinery cost` or `joinery replace` promises a saving, it reads the commi
 region, including those outside the cluster. ``agent.report.costs.effect_of_commitments`` does the calculation.
 
 This module only reads. If the user's credentials cannot read something, the result says so, and the command goes on.
-Integer prices are nano-dollars per hour.
+Integer prices are nano-dollars per hour. A ``StatusDocument`` has dollars per hour, hence the factor 1e9.
 """
 
 from collections.abc import Collection, Mapping
@@ -46,6 +46,7 @@ def read_account(
 
     ``status`` supplies the cluster's nodes and their prices. The result's ``unread`` says what could not be read.
     """
+    # If the region stays "", ``open_clients`` takes it from the settings.
     if not region and not Path(settings_file).is_file():
         region = snapshot.cluster.region
     try:
@@ -76,7 +77,7 @@ def _with_instances(
 
     ``running`` is by instance ID, and ``instance_ids`` by node name.
     """
-    unassigned = dict(running)
+    unassigned = dict(running)  # each instance is popped into its group, so that none is counted twice
     list_prices = _on_demand_prices(snapshot)
     in_cluster: dict[str, RunningInstance] = {}
     for row in status.nodes:
@@ -118,7 +119,7 @@ def _read_commitments(session: AwsSession) -> AccountCommitments:
         # A plan without a region applies in all regions.
         plans = [plan for plan in commitments.savings_plans(session) if plan.region in {"", session.region}]
         _read_rates(session, plans, rates_by_plan)
-        active += plans
+        active += plans  # last, because a plan without rates must not count
     except AwsError as error:
         causes_by_kind["Savings Plans"] = short_reason(error)
 

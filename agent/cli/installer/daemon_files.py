@@ -58,6 +58,7 @@ errors=$(
 """Runs `joinery`, and sends its exit code, stdout and stderr as the facts "status", "out" and "err".
 
 A program may read JSON or a token from stdout, so that must not be mixed with stderr or with a login shell's output.
+Descriptor 3 is the script's real stdout. The inner facts are sent there, so that $errors captures only stderr.
 """
 _UPLOAD_SCRIPT: Final = """
 PATH=$PATH:/usr/sbin
@@ -79,6 +80,7 @@ class DaemonHost:
             raise click.ClickException(
                 f"this command needs the daemon's files, but no host in {git_directory}/ provides them"
             )
+        # Only the cluster's name, the region and ``observe_record`` are the host's. All other settings are defaults.
         self._destination, self._settings = host
         print_note(f"note: this data comes from {self._destination}, in cluster {self._settings.cluster_name}")
 
@@ -87,7 +89,7 @@ class DaemonHost:
 
         The copies are deleted when the command ends. With ``only_history``, only the cost history is downloaded.
         """
-        # All records are in the same directory as that of the dry run, so this one setting locates them all.
+        # ``observe_record`` is the path of the dry run's record. The other records are always in the same directory.
         dry_run_record = Path(self._settings.observe_record)
         records = [history_record.HISTORY_FILE_NAME]
         if not only_history:

@@ -25,7 +25,7 @@ _FIELDS: Final = [f"{key}: {dump_inline(value)}" for key, value in EMPTY_LIST.it
 _COMMENT: Final = "# These three lines make Flux skip this file. Delete them before you use Joinery 0.13.0 or older."
 _SOURCEIGNORE: Final = ".sourceignore"
 _OUR_SOURCEIGNORE: Final = "# Flux applies the other YAML files. This one is for `joinery install`.\n/agent.yaml\n"
-"""The content of the .sourceignore that releases 0.12.0 and 0.13.0 wrote."""
+"""The content of the .sourceignore that releases 0.12.0 and 0.13.0 wrote. It must stay byte for byte the same."""
 
 
 def prepare_for_flux(directory: GitDirectory, notes: list[str]) -> None:

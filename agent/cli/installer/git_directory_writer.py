@@ -29,6 +29,7 @@ from agent.model.reasons import pluralize
 from agent.model.user_messages import shell_quote
 
 _CHECKSUM_PREFIX: Final = "# `joinery install` updates this file, unless it was edited: "
+"""Users' files contain this text. If it changed, they would all count as edited, and never be updated again."""
 _GENERATED_ANNOTATIONS: Final = (
     *names.HASH_ANNOTATIONS,
     names.BAKED,
@@ -110,7 +111,10 @@ class GitDirectory:
             self.write(POOLS_FILE, text, "the cluster's current NodePools and EC2NodeClasses")
 
     def write_policies(self, importer: WorkerImport) -> None:
-        """Write iam.sh and iam.tf, with the policies that the EC2NodeClasses in pools.yaml and in the cluster need."""
+        """Write iam.sh and iam.tf, with the policies that the EC2NodeClasses in pools.yaml and in the cluster need.
+
+        This reads pools.yaml from disk, so call ``write_pools`` first.
+        """
         manifests = [document.obj for document in read_pools_file(self.path / POOLS_FILE)]
         roles = importer.roles(manifests)
 
