@@ -30,7 +30,7 @@ class WorkerTrait(NamedTuple):
 
     kind: Kind
     key: str
-    """Its ID, name, key or device. That of a taint ends with a colon and the effect."""
+    """The group's or subnet's ID, the profile's name, the label's key, the disk's device, or a taint's KEY:EFFECT."""
     value: str = ""
     """Only labels, taints and disks have one."""
 
@@ -48,6 +48,7 @@ def traits_of(fixed: FixedWorker) -> Iterator[WorkerTrait]:
     if fixed.worker.instance_profile:
         yield WorkerTrait("profile", fixed.worker.instance_profile)
     yield WorkerTrait("subnet", fixed.worker.subnet)
+    # The import filters labels with the same calls, so a label that it leaves out is never reported as a change.
     yield from label_traits(pool_labels(tags={}, node_labels=user_labels(fixed), notes=[]))
     for taint in user_taints(fixed):
         if not is_startup_taint(taint["key"]):  # a node loses a startup taint in the normal course of things
@@ -81,7 +82,7 @@ def read_recorded_traits(annotations: Mapping[str, str]) -> set[str] | None:
 
 
 def record_traits(manifests: Sequence[Manifest], workers: Sequence[FixedWorker]) -> None:
-    """Add the annotation to each NodePool that ``import_workers`` has made. An annotation causes no drift."""
+    """Annotate each NodePool from ``import_workers`` in place with its workers' traits. That causes no drift."""
     for manifest in manifests:
         if manifest["kind"] != "NodePool":
             continue

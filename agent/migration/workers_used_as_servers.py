@@ -60,6 +60,7 @@ class _Mention(NamedTuple):
     host: str
     """A key of ``_NodesByHost``."""
     is_traffic: bool
+    """True if any node could serve it. False if it may be a server on this instance."""
 
 
 class _Endpoint(NamedTuple):
@@ -82,7 +83,7 @@ def read_address_uses(api: KubeApi, snapshot: Snapshot, node_names: Collection[s
     if not nodes_by_host:
         return uses
 
-    # For each node name and kind of use: the first host that each source names.
+    # (node name, is_traffic) -> source -> the first of the node's hosts that the source names.
     hosts_by_use: dict[tuple[str, bool], dict[str, str]] = defaultdict(dict)
     for mention in _all_mentions(api, snapshot, nodes_by_host):
         node = nodes_by_host[mention.host]
@@ -192,6 +193,7 @@ def _mentions_in(source: str, json_value: object, nodes_by_host: _NodesByHost) -
             for match in _HOST.finditer(line):
                 host = match["host"].rstrip(".")
                 port = int(match["port"] or _NO_PORT)
+                # ``ip-10-0-1-5.ec2.internal`` is looked up as 10.0.1.5, so its domain does not matter.
                 if address := _IPV4_ADDRESS.search(host):
                     host = address[0].replace("-", ".")
                 if host not in nodes_by_host:

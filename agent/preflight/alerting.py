@@ -24,7 +24,7 @@ _IN_SECRETS_FILE: Final = "in a file outside Git; then: `joinery install USER@HO
 def check_notification_urls(context: CheckContext) -> Iterator[Finding]:
     """Check that the settings have a webhook and a heartbeat URL. Nothing is sent."""
     urls = _urls_by_setting(context.settings)
-    # On another computer than the daemon's host, only the names of these settings are known, and not their values.
+    # Away from the daemon's host, the URLs are unknown. ``withheld`` then names those that are set there.
     is_on_daemon_host = context.withheld is None
     withheld_settings = {_WEBHOOK, _HEARTBEAT} & (context.withheld or set())
     configured_settings = {*urls, *withheld_settings}
@@ -61,7 +61,7 @@ def send_test(settings: Settings) -> Iterator[Finding]:
     if not urls:
         yield Finding(CHECK, "fail", "no test was sent: the settings have neither webhookUrl nor heartbeatUrl")
     text = f"this is a test from joinery check on {socket.gethostname()}; nothing needs to be done"
-    test_problem = Problem("", "", "", text)
+    test_problem = Problem("", "", "", text)  # only a message, without kind, name or code
     for setting, url in urls.items():
         if setting == _WEBHOOK:
             payload_name = "the test message"

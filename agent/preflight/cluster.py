@@ -248,7 +248,7 @@ def check_cloud_provider(context: CheckContext) -> Iterator[Finding]:
     controller_state = "the AWS cloud controller manager is running" if context.facts.cloud_provider else "none"
 
     if tag:
-        # EC2 limits the number of tags on an instance.
+        # EC2 allows 50 tags on an instance. A class with more than this leaves none for the cluster's tag.
         full_classes = [name for name, spec in context.class_specs.items() if len(spec.tags) > MAX_NODECLASS_TAGS]
         if full_classes:
             classes = format_node_classes(full_classes)

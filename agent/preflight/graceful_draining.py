@@ -55,6 +55,7 @@ def check_single_replicas(context: CheckContext) -> Iterator[Finding]:
 
     This summarizes what `joinery workloads` reports in detail.
     """
+    # ``read_workload_snapshot`` fills this with the cluster's objects.
     empty_snapshot = Snapshot(context.clock(), ClusterIdentity("", ""), context.settings.for_decisions)
     if context.settings.hand_over and not serves_admission_policies(context.api):
         message = "handOver needs an admission policy, which came with Kubernetes 1.30, so no pod is handed over"
@@ -63,7 +64,7 @@ def check_single_replicas(context: CheckContext) -> Iterator[Finding]:
     snapshot, _ = read_workload_snapshot(context.api, empty_snapshot)
 
     # Only long-running pods that may run on Joinery's nodes are of interest.
-    pod_keys = set()
+    pod_keys: set[str] = set()
     for pod in context.pods:
         if any(context.may_run_on(pod, class_name) for class_name in context.class_specs):
             pod_keys.add(pod.model.key)

@@ -142,7 +142,8 @@ def check_baking_permissions(context: CheckContext) -> Iterator[Finding]:
     if not context.settings.bake_images:
         return
     try:
-        BakedImages(context.session, context.settings.cluster_name, "").snapshots()  # only tests the permission
+        # This only tests the permission, so the cluster's UID is left empty.
+        BakedImages(context.session, context.settings.cluster_name, "").snapshots()
     except NoCredentials:
         raise  # a subclass of ``Denied``, but no policy would fix it
     except Denied as error:

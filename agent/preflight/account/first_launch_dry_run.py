@@ -79,17 +79,18 @@ def dry_run_launches(context: CheckContext, tags: list[TagTypeDef]) -> Iterator[
             continue  # the check "nodeclass" reports that
         valid_pools = [pool for pool in context.pools if pool.node_class == manifest.meta.name and not pool.faults]
 
-        pool_failures = []
-        candidates = LaunchCandidates()  # has no offerings
+        empty_pool_findings = []
+        candidates = LaunchCandidates()  # empty until a pool has offerings, which CreateFleet calls ``overrides``
         for pool in valid_pools:
             class_model = resolved.of(node_class(manifest, KubeletSettings()))
             pool_candidates = _pool_candidates(context, pool, class_model, catalog)
             if not pool_candidates.overrides:
-                pool_failures.append(_no_instance_type_finding(context, pool))
+                empty_pool_findings.append(_no_instance_type_finding(context, pool))
             if not candidates.overrides:
                 candidates = pool_candidates
-        yield from pool_failures
+        yield from empty_pool_findings
 
+        # If the class has valid pools and none can launch anything, the failures above say enough.
         if candidates.overrides or not valid_pools:
             yield from _dry_run_launch(context, manifest, resolved, candidates, tags)
 
@@ -135,6 +136,7 @@ def _pool_candidates(
     """
     market = bundled_price_table(context.settings.region).market(catalog.zones)
     class_types = types_of_class(catalog.types, market, class_model)
+    # The index has one entry for each pool. The empty tuple says that no DaemonSet needs capacity.
     [pool_offerings] = OfferingIndex.of(OfferingIndexInput((pool,), (class_types,), BASE_RESOURCES, ()))
     allowed_names = {offering.type.name for offering in pool_offerings.by_price}
     allowed_types = [instance_type for instance_type in class_types if instance_type.name in allowed_names]

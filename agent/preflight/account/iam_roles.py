@@ -49,7 +49,7 @@ def describe_class_imds_exposure(spec: EC2NodeClassSpec) -> str:
 
 def find_pods_using_node_role(context: CheckContext) -> list[RunningPod]:
     """Return the pods that seem to call AWS with their node's role."""
-    # A pod that runs where it cannot get the role evidently does without.
+    # A pod on a node that already blocks the role evidently does not need it.
     nodes_without_access = {worker.node for worker in context.workers if not _lets_pods_use_role(worker)}
     pods = (pod for pod in context.pods if pod.needs_node_role and pod.model.node_name not in nodes_without_access)
     return [pod for pod in pods if not _has_credentials_in_secret(context, pod)]
@@ -94,7 +94,7 @@ def _check_pods_keep_role(context: CheckContext) -> Iterator[Finding]:
     current_profiles = {worker.instance_profile for worker in current_workers}
 
     # Classes that would cut off the same workloads share one warning.
-    blocking_classes_by_workloads: dict[str, list[str]] = {}
+    blocking_classes_by_workload_list: dict[str, list[str]] = {}
     for manifest, resolved in context.resolved_classes:
         if manifest.spec is None:
             continue
@@ -103,7 +103,7 @@ def _check_pods_keep_role(context: CheckContext) -> Iterator[Finding]:
         if not workloads:
             continue
         if not describe_class_imds_exposure(manifest.spec):
-            blocking_classes_by_workloads.setdefault(workloads, []).append(name)
+            blocking_classes_by_workload_list.setdefault(workloads, []).append(name)
         elif current_profiles and resolved.instance_profile not in current_profiles:
             message = (
                 f"{workloads} can move from nodes with profile {format_name_list(current_profiles)} "
@@ -116,7 +116,7 @@ def _check_pods_keep_role(context: CheckContext) -> Iterator[Finding]:
     # Some pod networks need more hops, so never advise fewer than the pods have now.
     hop_limit = max([_HOP_LIMIT_FOR_PODS, *(worker.hop_limit for worker in current_workers)])
     on_workers = ", which they get on your workers" if current_workers else ""
-    for workloads, class_names in blocking_classes_by_workloads.items():
+    for workloads, class_names in blocking_classes_by_workload_list.items():
         classes = format_node_classes(class_names)
         message = f"pods of {workloads} seem to need their node's role{on_workers}, and {classes} blocks access to it"
         fix = (
@@ -142,7 +142,8 @@ def check_shared_role(context: CheckContext) -> Iterator[Finding]:
         try:
             applies_to_any_instance = may_write_token(context, shared.role, ANY_INSTANCE)
         except AwsError:
-            # A policy that names the instances also lets them run simulations. So this error is itself suspicious.
+            # Where the daemon's policy is limited to named instances, it also lets them run simulations. So this
+            # error suggests that the policy is not limited, and gets a warning rather than "unknown".
             this_instance = f", including this one, {context.caller_instance_id}" if context.caller_instance_id else ""
             doubt = (
                 f"IAM does not confirm that the daemon's policy names only the control plane's instances{this_instance}"

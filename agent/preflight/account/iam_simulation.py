@@ -30,7 +30,7 @@ _BASIC_DAEMON_ACTIONS: Final = ("ec2:DescribeInstances", "ec2:DescribeInstanceTy
 """Actions that the daemon needs in every installation."""
 PRINT_POLICY_ADVICE: Final = "to print its policy: `joinery import node --iam shell`"
 ANY_INSTANCE: Final = "i-00000000000000000"
-"""Stands for an instance that no policy names."""
+"""A made-up instance that no policy names. What IAM allows for this one, it allows for any instance."""
 _RUN_AS_DAEMON_ADVICE: Final = "run it on a control-plane node without AWS_PROFILE, AWS_ACCESS_KEY_ID and ~/.aws"
 _OTHER_CREDENTIALS_SUMMARY: Final = FindingSummary("checked with your AWS credentials, not the daemon's")
 
@@ -62,7 +62,7 @@ def check_token_permissions(context: CheckContext) -> Iterator[Finding]:
         role = caller_role_arn(context)
         yield _check_parameter_access(context, "token-rights", f"this host ({role})", role, _WRITE_PARAMETER)
         return
-    for role in context.daemon_roles or ():
+    for role in context.daemon_roles or ():  # None only if ``is_daemon``
         yield _check_parameter_access(context, "token-rights", f"the control plane ({role})", role, _WRITE_PARAMETER)
 
 
@@ -119,6 +119,7 @@ def _check_parameter_access(context: CheckContext, check: str, subject: str, rol
     try:
         denied = [name for name in parameters if not is_allowed(context, role, action, _parameter_arn(context, name))]
     except AwsError as error:
+        # ``denial`` is None if no IAM policy has caused the error, as with missing credentials.
         is_simulation_denied = isinstance(error, Denied) and error.denial is not None
         if is_simulation_denied:
             fix = f"to check it, use credentials that may call {SIMULATE_ACTION}; the daemon does not need that"
@@ -152,7 +153,8 @@ def is_allowed(
     """Return whether IAM's policy simulator lets a role perform an action on a resource. Raises ``AwsError``.
 
     ``condition_values`` sets IAM condition keys. By default, the call comes from the daemon's instance and region.
-    Each call simulates only one resource, so that the result is unambiguous.
+    Each call simulates only one resource, so that the result is unambiguous. If a service control policy denies the
+    call, the simulator cannot be trusted, and that too is raised.
     """
     defaults = {"aws:RequestedRegion": context.settings.region, **_called_from(_daemon_instance_id(context))}
     entries: list[ContextEntryTypeDef] = [

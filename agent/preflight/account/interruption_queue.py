@@ -46,11 +46,12 @@ def _check_queue(context: CheckContext, name_or_url: str) -> Finding:
     """Return a finding on whether the queue's messages can be received and deleted."""
     queue = InterruptionQueue(context.session, name_or_url)
     try:
-        # The daemon must not miss a real notice. So nothing is hidden, and the deleted message is made up.
+        # The daemon must not miss a real notice. So received messages stay visible to it (a timeout of 0), and the
+        # receipt handle to delete is made up.
         queue.receive(wait_seconds=0, visibility_timeout_seconds=0)
         queue.delete([QueueMessage("", "joinery-check")])
     except NoCredentials, Retryable, Throttled:
-        raise  # these errors are not about the queue
+        raise  # not about the queue, so ``run_checks`` reports them as "unknown"
     except AwsError as error:
         if isinstance(error, Denied):
             fix = f"add to this host's role: `{_queue_statement(context, name_or_url)}`"

@@ -54,8 +54,9 @@ def check_disk_permissions(context: CheckContext) -> Iterator[Finding]:
 
 def check_retained_disks(context: CheckContext) -> Iterator[Finding]:
     """Warn about each retained volume that has outlived its instance."""
+    # ``check_disk_permissions`` reports it if the daemon may not list volumes. A user's own denial is raised below.
     if context.is_daemon and not _may_list_volumes(context):
-        return  # ``check_disk_permissions`` reports that
+        return
     settings = context.settings
     volumes = list_retained_volumes(context.session, settings.cluster_name)
     for volume in retained_volumes.exclude_other_clusters(volumes, settings.other_clusters):
@@ -105,7 +106,7 @@ def _simulate_permissions(context: CheckContext) -> _Permissions:
         roles = context.daemon_roles
         if not roles:
             return {}
-        permissions = {}
+        permissions: _Permissions = {}
         for action in _CONSEQUENCE_IF_DENIED:
             permissions[action] = all(_is_allowed_in_simulation(context, role, action) for role in roles)
     except Denied:

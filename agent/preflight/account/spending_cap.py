@@ -48,7 +48,8 @@ def check_prices(context: CheckContext) -> Iterator[Finding]:
 
 
 def _unreadable_prices_finding(context: CheckContext, error: AwsError) -> Finding:
-    # The daemon falls back on the prices that ship with Joinery: older ones of this region, or those of another region.
+    # The daemon falls back on the prices that ship with Joinery: older ones of this region (``exact``), or else those
+    # of another region.
     table = bundled_price_table(context.settings.region)
     date_or_region = table.date if table.exact else load_bundled_catalog().region
     fix = fix_for(error, context) if isinstance(error, Denied) else "let the control plane reach the Price List API"

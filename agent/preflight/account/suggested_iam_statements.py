@@ -36,7 +36,7 @@ def fix_for(error: Denied, context: CheckContext) -> str:
     if isinstance(error, NoCredentials | NotOurs) or error.denial is None:
         return ""
     denial = error.denial
-    if denial.advice:  # advice for when no Allow would help, as with an explicit Deny or a permissions boundary
+    if denial.advice:  # set only if no Allow would help, as with an explicit Deny or a permissions boundary
         return denial.advice
     if not context.is_daemon:
         return "your own credentials lack this permission, but the daemon may have it"

@@ -50,6 +50,7 @@ def compare_quota(capacity_type: str, quota: int, pools: Sequence[NodePool], use
     """Compare a vCPU quota with the ``used`` vCPUs and with the sum of the pools' CPU limits.
 
     The finding is "fail" if no further node fits in the quota, "warn" if the limits exceed it, and otherwise "ok".
+    A pool without a CPU limit adds nothing to the sum, and so causes no warning.
     """
     limits_millicores = [pool.limits[CPU] for pool in pools if CPU in pool.limits]
     limit_vcpus = sum(limits_millicores) // 1000

@@ -101,7 +101,7 @@ class _NewNodes(NamedTuple):
                 return False  # the pool leaves this label's value to the pods' selectors
             case "disk":
                 return bool(self.ebs_fields_to_set(trait))
-        return trait not in self.traits()
+        return trait not in self.traits()  # a taint, or a group or label that the cases above let through
 
     def ebs_fields_to_set(self, disk: WorkerTrait) -> dict[str, object]:
         """Return the fields of ``ebs`` that the class needs to match a worker's disk; empty if it is good enough."""
@@ -117,8 +117,9 @@ class _NewNodes(NamedTuple):
 
         mappings = self.spec.block_device_mappings
         ebs = next((mapping.ebs for mapping in mappings if mapping.device_name == disk.key), None)
-        if ebs is None:
+        if ebs is None:  # the class lacks the disk, so return a whole new entry
             return {field: value for field, value in worker_fields.items() if value} | {"encrypted": True}
+        # A larger or faster disk is good enough, and so is a size or type that the class leaves unset.
         needs_change = {
             "volumeSize": ebs.volume_size is not None and parse_amount(ebs.volume_size) < int(size_gib) * _GIB,
             "volumeType": ebs.volume_type not in {None, volume_type},
@@ -205,6 +206,7 @@ def _workers_had(trait: WorkerTrait, recorded_traits: Collection[str]) -> bool:
     """Return whether the annotation has this trait of new nodes. For a disk, any with the same device name counts."""
     if str(trait) in recorded_traits:
         return True
+    # ``_NewNodes.traits`` gives "disk:/dev/sdb", and the annotation has "disk:/dev/sdb=100/gp3/3000/125".
     return trait.kind == "disk" and any(entry.startswith(f"{trait}=") for entry in recorded_traits)
 
 
@@ -240,13 +242,13 @@ def _advice(
     edits = []
     for trait in gained:
         location = _describe_location(trait, pool, sibling_pools)
-        has_other_value = _kind_and_key(trait) in existing_keys
-        if trait.kind == "disk" and has_other_value:
+        is_already_set = _kind_and_key(trait) in existing_keys
+        if trait.kind == "disk" and is_already_set:
             # Name only the fields that differ, so that the disk keeps the others, such as its encryption.
             fields = _format_yaml_fields(new_nodes.ebs_fields_to_set(trait))
             edits.append(f"set {fields} for {trait.key} in {location}")
         else:
-            replaces_entry = trait.kind == "profile" or has_other_value  # a class has only one profile
+            replaces_entry = trait.kind == "profile" or is_already_set  # a class has only one profile
             suffix = ", in place of the old one" if replaces_entry else ""
             edits.append(f"add {_format_as_yaml(trait, new_nodes)} to {location}{suffix}")
     for trait in lost:

@@ -56,7 +56,7 @@ class _Endpoint(NamedTuple):
     """One end of the tunnel: a fixed node (one that Joinery did not launch), or a class's nodes in one subnet."""
 
     description: str
-    """For messages. It is the same for all subnets of a class."""
+    """For messages. It must be the same for all subnets of a class, because ``check_tunnel`` groups by it."""
     group_ids: tuple[str, ...]
     """Its security groups. There is at least one."""
     addresses: IPv4Network
@@ -87,7 +87,10 @@ def check_tunnel(context: CheckContext) -> Iterator[Finding]:
 
 
 def _detect_tunnel(context: CheckContext) -> _Tunnel | None:
-    """Return the pod network's tunnel, or None if it has none or that is not known."""
+    """Return the pod network's tunnel, or None if it has none or that is not known.
+
+    ``pod_network._detect_routing`` recognizes the CNI plugins separately, so add a new one there too.
+    """
     daemonsets = context.daemonsets
     for name, config_map in FLANNEL_CONFIG_MAPS.items():
         if name in daemonsets:

@@ -35,7 +35,7 @@ _HOST_PATH_ADVICE: Final = (
 
 
 def check_data_on_nodes(context: CheckContext) -> Iterator[Finding]:
-    """Yield a warning for each such storage system, and one for all pods with hostPath data."""
+    """Yield a warning for each storage system that may use Joinery's nodes, and one for all pods with hostPath data."""
     yield from _check_storage_systems(context)
     yield from _check_host_paths(context)
 
@@ -45,7 +45,7 @@ def _check_storage_systems(context: CheckContext) -> Iterator[Finding]:
     pools = [pool for pool in context.pools if pool.annotations.get(names.DISPOSABLE) != "true"]
     for storage in NODE_STORAGE.values():
         selectors = [pod.model.node_selector for pod in context.pods if storage.runs_in(pod.model)]
-        affected_pools = []
+        affected_pools: list[str] = []
         for pool in pools:
             if any(_may_select_pool(selector, pool) for selector in selectors):
                 affected_pools.append(pool.name)
@@ -88,7 +88,7 @@ def _find_movable_pods_with_host_data(context: CheckContext) -> list[RunningPod]
     """Return the pods that may run in a NodePool and have data in a hostPath, directly or through a PVC."""
     manifests = context.list_objects(api_paths.persistent_volumes())
     volumes = (wire.volume(msgspec.json.encode(manifest)) for manifest in manifests)
-    # A volume with node affinity (``terms``) already ties its pod to the right node.
+    # ``claim`` is NAMESPACE/NAME. A volume with node affinity (``terms``) already ties its pod to the right node.
     unpinned_pvcs = {volume.claim for volume in volumes if volume.host_folder and not volume.terms}
     disposable_annotations = read_disposable_marks(context.api)
 

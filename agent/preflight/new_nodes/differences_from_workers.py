@@ -51,6 +51,7 @@ def check_reservations(context: CheckContext) -> Iterator[Finding]:
         yield warning
         return
 
+    # ``lacks_reserve`` is false for a class that reserves no memory on purpose.
     class_names = [name for name, kubelet in kubelet_by_class.items() if kubelet.lacks_reserve]
     if not class_names:
         return
@@ -66,6 +67,7 @@ def _compare_reservations_with_workers(
     context: CheckContext, kubelet_by_class: Mapping[str, KubeletSettings]
 ) -> Finding | None:
     """Return a warning if some class reserves less CPU or memory than every fixed worker does, else None."""
+    # Only Joinery's own nodes have the NodePool label.
     workers = context.list_objects(api_paths.nodes(), f"!{names.NODEPOOL},!{names.CONTROL_PLANE}")
     reservations = [_unallocatable_resources(wire.node(msgspec.json.encode(node))) for node in workers]
     worker_cpu_milli = min((reserved.cpu_milli for reserved in reservations), default=0)
@@ -90,7 +92,7 @@ def _compare_reservations_with_workers(
         f"your workers reserve {worker_cpu_milli}m of CPU and {worker_memory_mib}Mi of memory, but "
         f"{format_node_classes(class_names)} reserves less"
     )
-    # The kubelet adds its eviction threshold to what is reserved.
+    # ``worker_memory_mib`` includes the eviction threshold, which the kubelet adds again: for 1124Mi, advise 1024Mi.
     advised_memory_mib = max(SYSTEM_MEMORY_MIB, worker_memory_mib - _DEFAULT_EVICTION_MIB)
     amounts = {"cpu": f"{worker_cpu_milli}m", "memory": f"{advised_memory_mib}Mi"}
     return Finding("reserved", "warn", message, f"set spec.kubelet.systemReserved: {json.dumps(amounts)}")

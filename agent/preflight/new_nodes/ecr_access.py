@@ -40,6 +40,7 @@ def check_ecr(context: CheckContext) -> Iterator[Finding]:
     }
     usage_prefix = f"{usage.message}, but " if usage is not None else ""
 
+    # Only False opts out. None lets Joinery decide.
     opted_out_classes = [
         name for name, spec in specs.items() if spec.ecr_credential_provider is False and not _has_own_provider(spec)
     ]

@@ -131,7 +131,7 @@ def _hosts_file_findings(context: CheckContext) -> Iterator[Finding]:
     facts = context.facts
     local_entry = f"this host has {facts.host} in /etc/hosts, as {facts.endpoint_address}"
     class_names = [name for name, spec in context.class_specs.items() if spec.family in {"Bottlerocket", "Custom"}]
-    if not facts.hosts_line:  # the address is of no use elsewhere, such as a loopback address
+    if not facts.hosts_line:  # empty if the address is of no use on other hosts, such as a loopback address
         fix = "unless DNS knows the name, map it to this host's private address in /etc/hosts"
         yield Finding("endpoint", "warn", f"{local_entry}, which new nodes cannot use", fix)
     elif class_names:

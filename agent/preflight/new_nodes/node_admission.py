@@ -39,7 +39,7 @@ def check_admission(context: CheckContext) -> Iterator[Finding]:
 
 def _check_attestation(context: CheckContext) -> Iterator[Finding]:
     """Check that STS is reachable, and report the EC2NodeClasses and instances that cannot prove their identity."""
-    verifier = CallerVerifier(context.session, "")
+    verifier = CallerVerifier(context.session, "")  # no proof is verified here, so the cluster's UID is not needed
     try:
         verifier.probe()
     except NoCredentials:
@@ -59,7 +59,7 @@ def _check_attestation(context: CheckContext) -> Iterator[Finding]:
 
 
 def _coverage_finding(without_proof: list[str], *, attested_only: bool) -> Finding:
-    """Return the finding on who proves their identity. ``without_proof`` describes the exceptions."""
+    """Return the finding on whether all instances prove their identity. ``without_proof`` names the exceptions."""
     if not without_proof:
         if attested_only:
             return Finding(CHECK, "ok", "only instances that prove their identity can join")
@@ -121,6 +121,7 @@ def _instances_without_proof(context: CheckContext) -> Iterator[str]:
         provider_id = (node.get("spec") or {}).get("providerID", "")  # aws:///ZONE/INSTANCE-ID
         joined_instance_ids.add(provider_id.rpartition("/")[2])
 
+    # ``list_instances`` selects by the cluster's name, and ignores the UID that is left empty here.
     for instance in Ec2(context.session, context.settings.cluster_name, "").list_instances():
         tags = instance.tags
         # Another UID means another cluster of the same name. Instances that Joinery did not launch may have none.

@@ -19,7 +19,7 @@ from agent.preflight.pod_inspection import RunningPod, find_env_or_flag
 
 def check_workers(context: CheckContext) -> Iterator[Finding]:
     """Report how many fixed nodes the other checks compare the classes with, and warn if only those have an SSH key."""
-    fixed_node_count = len(context.list_objects(api_paths.nodes(), f"!{names.NODEPOOL}"))
+    fixed_node_count = len(context.list_objects(api_paths.nodes(), f"!{names.NODEPOOL}"))  # those without this label
     # ``context.workers`` has only those fixed nodes whose instance was found in EC2.
     if fixed_node_count and not context.workers:
         message = (

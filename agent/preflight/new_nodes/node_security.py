@@ -234,7 +234,8 @@ def check_hop_limits(context: CheckContext) -> Iterator[Finding]:
     if unknown_ids := [instance["InstanceId"] for instance in instances if "MetadataOptions" not in instance]:
         message = f"EC2 does not show the metadata options of {format_name_list(unknown_ids)}"
         problems.append(Finding("hop-limit", "unknown", message))
-    access_by_instance = _imds_access_of_workers(context)
+    # Fixed instances are found in two ways: through their Nodes, and by Terraform's tag, for which they need no Node.
+    access_by_instance = _imds_access_of_fixed_nodes(context)
     for instance in instances:
         if instance["InstanceId"] not in access_by_instance:
             access_by_instance[instance["InstanceId"]] = _imds_access_of_instance(instance, own_instance_id)
@@ -268,7 +269,7 @@ def _class_exposure_warnings(context: CheckContext, pods_using_role: Sequence[Ru
         yield Finding("hop-limit", "warn", message, fix)
 
 
-def _imds_access_of_workers(context: CheckContext) -> dict[str, _ImdsAccess]:
+def _imds_access_of_fixed_nodes(context: CheckContext) -> dict[str, _ImdsAccess]:
     """Return the access on each fixed node that has the profile of the control plane or of a class, by instance ID."""
     daemon_profiles = {node.instance_profile for node in context.workers if node.is_control_plane}
     class_profiles = {resolved.instance_profile for _, resolved in context.resolved_classes}
@@ -311,7 +312,10 @@ def _instance_exposure_warnings(
 
 
 def _instance_advice(context: CheckContext, instance_ids: Sequence[str], pods_using_role: Sequence[RunningPod]) -> str:
-    """Return the command that blocks IMDS for pods on these instances, or what to do first if a pod may need it."""
+    """Return the command that blocks IMDS for pods on these instances, or what to do first if a pod may need it.
+
+    ``pods_using_role`` are those of the whole cluster. Any one of them withholds the command, wherever it runs now.
+    """
     if pods_using_role:
         return _credentials_first_advice(pods_using_role)
 

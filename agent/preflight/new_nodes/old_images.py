@@ -22,7 +22,8 @@ _DAYS_PER_MONTH: Final = 30
 def check_image_ages(context: CheckContext, now: datetime | None = None) -> Iterator[Finding]:
     """Yield up to two warnings: for the classes that `joinery ami bump` would update, and for those it would not.
 
-    A distribution's newest image gets no warning, because the user can do nothing about its age.
+    A distribution's newest image gets no warning, because the user can do nothing about its age. Only tests pass
+    ``now``.
     """
     now = now or datetime.now(UTC)
     # Both map a class's name to the age of its oldest image, in months.

@@ -71,6 +71,7 @@ def check_source_dest_check(context: CheckContext) -> Iterator[Finding]:
     For the classes that do turn it off, also check that the daemon has the permission to do so.
     """
     routing = _detect_routing(context)
+    # An unset ``source_dest_check`` (None) leaves the check on, which is EC2's default.
     classes_with_check = [name for name, spec in context.class_specs.items() if spec.source_dest_check is not False]
     workers_without_check = [worker.node for worker in context.workers if not worker.source_dest_check]
 
@@ -112,7 +113,10 @@ def _dropped_packets_warning(context: CheckContext, direct_routing: str, class_n
 
 
 def is_about_caller_permissions(finding: Finding) -> bool:
-    """Return whether a finding may be from ``_check_permission_to_turn_off``, which never returns a warning."""
+    """Return whether a finding may be from ``_check_permission_to_turn_off``, so ``unapplied_manifests`` can drop it.
+
+    This goes by level: that function must never warn, and the check's other findings must be "warn" or "ok".
+    """
     return finding.check == _SOURCE_CHECK and finding.level != "warn"
 
 
@@ -140,7 +144,10 @@ def _check_permission_to_turn_off(context: CheckContext, class_names: list[str])
 
 
 def _detect_routing(context: CheckContext) -> _Routing:
-    """Return how the cluster's CNI plugin sends packets between nodes."""
+    """Return how the cluster's CNI plugin sends packets between nodes.
+
+    ``cni_security_groups._detect_tunnel`` recognizes the plugins separately, so add a new one there too.
+    """
     daemonsets = context.daemonsets
     for name, config_map in FLANNEL_CONFIG_MAPS.items():
         if name in daemonsets:

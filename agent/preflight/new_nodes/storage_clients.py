@@ -6,7 +6,7 @@ names in each EC2NodeClass's userData, and suggests the commands to add.
 """
 
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from agent.kube import api_paths
 from agent.manifests import EC2NodeClassSpec
@@ -54,7 +54,7 @@ _INSTALL_COMMANDS: Final = {"apt": "apt-get update && apt-get install -y", "dnf"
 def check_storage_clients(context: CheckContext) -> Iterator[Finding]:
     """Warn about the classes that do not set up a client which something in the cluster needs."""
     # Each volume comes with a name for messages: its own, or that of the workload that defines it inline.
-    named_volumes = []
+    named_volumes: list[tuple[str, dict[str, Any]]] = []
     for volume in context.list_objects(api_paths.persistent_volumes()):
         named_volumes.append((f"PersistentVolume {volume['metadata']['name']}", volume["spec"]))
     for pod in context.pods:
@@ -91,6 +91,7 @@ def _check_client(context: CheckContext, client: _StorageClient, dependents: lis
 def _installation_advice(client: _StorageClient, spec: EC2NodeClassSpec, *, is_for_longhorn: bool) -> str:
     """Return advice on how the class's nodes get the client, or "" if its userData or its amiFamily provides it."""
     script = whole_text(spec.user_data or "")
+    # Any mention of a package or of the service counts as installing the client.
     if any(word in script for word in (*client.packages.values(), client.service) if word):
         return ""
 
