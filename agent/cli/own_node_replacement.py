@@ -48,7 +48,7 @@ def request_replacement(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node],
     rejections: list[UserMessage] = []
     for node in nodes:
         claim = cluster.claim_of(node.name)
-        rejection = _rejection_reason(cluster, claim, node)
+        rejection = _rejection_reason(cluster, claim, node)  # never empty if there is no NodeClaim
         if rejection:
             rejections.append(UserMessage.of(rejection, title=f"node {node.name} cannot be replaced", level="fail"))
         elif claim is not None and claim.is_being_removed:
@@ -95,11 +95,12 @@ def _predict_delays(snapshot: Snapshot, claims: Sequence[NodeClaim]) -> dict[str
     """Return, by node name, the first thing that would delay each replacement if it were requested now."""
     if not claims:
         return {}
-    annotated_claims = {}
+    annotated_claims: dict[str, NodeClaim] = {}
     for claim in claims:
         annotations = claim.meta.annotations | {names.REPLACE_REQUESTED: "true"}
         annotated_claims[claim.name] = replace(claim, meta=replace(claim.meta, annotations=annotations))
     all_claims = tuple(annotated_claims.get(claim.name, claim) for claim in snapshot.claims)
+    # Decide as if no action were in progress and disruptions may begin. Drift needs no search for consolidations.
     plan = decide(replace(snapshot, claims=all_claims, busy=(), disrupt=True, consolidate=False))
 
     delays_by_node: dict[str, str] = {}

@@ -92,7 +92,7 @@ def run_checks(
         yield from _empty_setting_warnings(settings_path)
 
     kubeconfig = kubeconfig or settings.kubeconfig or default_path()
-    # The cluster's copy of the settings withholds some values, so the checks must know which ones are missing.
+    # The cluster's copy of the settings leaves some out, such as secrets. The checks must not take those for unset.
     withheld = None if uses_settings_file(settings_path) else load_recorded_settings(kubeconfig).withheld
     with KubeApi.from_kubeconfig(kubeconfig) as api:
         context = preflight.CheckContext(
@@ -138,8 +138,8 @@ def _as_messages(findings: Iterable[preflight.Finding], *, verbose: bool = True)
         messages_by_check.setdefault(finding.check, []).append(_as_message(finding, verbose=verbose))
 
     for check, messages in messages_by_check.items():
-        # ``sort_and_merge_messages`` merges messages that differ only in their objects. The heading has those objects'
-        # names, so they move into the title, and the check becomes the subject.
+        # So far, a message's subject is the object that it is about. Merge those that differ only in that. Then move
+        # the objects' names, which ``heading`` includes, into the title, so that the check can become the subject.
         for message in sort_and_merge_messages(messages):
             yield msgspec.structs.replace(message, title=message.heading, subjects=(check,))
 

@@ -83,7 +83,7 @@ def print_workloads(
     """
     if settings_path != SETTINGS and read_decision_settings(settings_path) is None:
         raise click.ClickException(f"there is no readable file {settings_path}")
-    is_brief = not is_verbose and output == "text"
+    is_brief = not is_verbose and output == "text"  # the default output, which has fewer and shorter notes
 
     low_memory_requests: list[LowRequest] = []
     if files:
@@ -125,7 +125,7 @@ def _analyze_running_pods(
     snapshot: Snapshot, idle_workloads: list[IdleWorkload] | None, namespace: str | None
 ) -> tuple[list[LowRequest], list[str]]:
     """Return the workloads that request too little memory, and notes on memory leaks, Jobs and co-located replicas."""
-    leaking = find_leaks(snapshot)
+    leaking = find_leaks(snapshot)  # by workload key
     # A workload that leaks memory gets a note instead, because no request would be high enough.
     too_low = [entry for entry in find_low_requests(snapshot, idle_workloads) if str(entry.workload) not in leaking]
     leaking_with_pods = sorted(leaking.keys() & pods_by_workload(snapshot).keys())
@@ -164,7 +164,7 @@ def _read_cluster(
             empty_snapshot, assumed_settings_note = build_empty_snapshot(api, settings_path)
             snapshot, forbidden_kinds = read_workload_snapshot(api, empty_snapshot, namespace)
             snapshot, memory_notes = _with_memory_use(api, snapshot, namespace, settings_path, is_brief=is_brief)
-            # Without these, a workload's request is taken from its last pod.
+            # If these cannot be read, the memory request of a workload without pods is taken from its last pod.
             with suppress(KubeError):
                 idle_workloads = list(read_idle_workloads(api, namespace))
     except KubeError as error:
@@ -245,7 +245,7 @@ def _notes_on_file_limits(documents: Sequence[YamlDocument], snapshot: Snapshot)
             "use this command without -f"
         )
 
-    namespaces = set()
+    namespaces: set[str] = set()
     for document in documents:
         # None if the namespace does not matter for this kind, and "" if the object names none.
         namespace = named_namespace(document)

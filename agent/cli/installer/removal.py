@@ -48,7 +48,8 @@ def uninstall_over_ssh(
     """Remove Joinery from these SSH destinations and from the cluster. Raises ``ClickException``.
 
     If ``destinations`` is empty, the hosts come from ``git_directory``, which `joinery install` has written. Returns
-    the settings that Joinery had, or None if they cannot be found.
+    the settings that Joinery had, or None if they cannot be found. ``force`` proceeds even if NodeClaims exist or a
+    daemon still runs.
     """
     try:
         control_plane = inspect_control_plane(api, destinations, git_directory)
@@ -67,13 +68,14 @@ def uninstall_over_ssh(
     except (*EXPECTED_ERRORS, click.ClickException) as error:
         raise error_with_outcome(error, "Nothing was changed.") from error
 
+    # Raised only at the end. Inside the outer ``try``, it would be reported as an incomplete removal.
     rejection: InstallError | None = None
     try:
         for host in hosts:
             run_script_on(host.destination, "stopping the daemon", STOP_SCRIPT)
         if control_plane.omitted_nodes or describe_active_leases(api, utc_now(), namespace=settings.namespace):
-            # Let the Lease expire, so that the next step can tell whether a daemon still runs. A standby daemon on
-            # another host shows only by taking the Lease over, and a daemon that was killed has not released it.
+            # ``uninstall`` refuses while a daemon holds the Lease, so wait until it would expire. By then, a standby
+            # daemon on a host that was not named has taken it over, and the Lease of a killed daemon no longer counts.
             time.sleep(settings.lease_duration_seconds)
 
         try:

@@ -89,7 +89,7 @@ def _resolve_classes(
 ) -> tuple[NodeClass, ...]:
     """Return the EC2NodeClasses with the AWS resources that their selectors match now.
 
-    If some of a class's resources are not found, it keeps those that the daemon has written into its status.
+    If a class cannot be fully resolved, it keeps all the resources that the daemon has written into its status.
     """
     resolver = NodeClassResolver(session, minor_version)
     classes_by_name = {stored.name: stored for stored in stored_classes}

@@ -27,7 +27,8 @@ from agent.report.serving.status_client import DaemonUnreachable
 class PlanInput(msgspec.Struct, frozen=True):
     """The input to plan for, as given by the options that `joinery plan` and `joinery explain` share.
 
-    Each field must be named like its click parameter in ``plan_options``.
+    Each field must be named like its click parameter in ``plan_options``. A new field that changes the input must also
+    be listed in ``fetch_from_daemon`` and ``plan_options._replay_snapshot``, or those sources silently ignore it.
     """
 
     files: tuple[str, ...]
@@ -37,7 +38,7 @@ class PlanInput(msgspec.Struct, frozen=True):
     now: datetime | None
     """The time to plan for. None means the latest time in the files, or else the current time."""
     settings: tuple[str, ...]
-    """Overrides of settings, each as KEY=VALUE."""
+    """The values of --set, each as KEY=VALUE. This is not the path of a settings file."""
     kubeconfig: str | None
     snapshot: str | None
     """The path of a saved snapshot, which replaces all other input."""
@@ -119,7 +120,7 @@ def show_notes(notes: Iterable[str], width: int | None = None) -> None:
 
     ``width`` is the line width. Only commands that wrap their output even in a pipe need to pass it.
     """
-    already_printed = once_per_command("notes", set[str])
+    already_printed = once_per_command("notes", set[str])  # one set for the whole command
     new_notes = [note for note in notes if note not in already_printed]
     already_printed.update(new_notes)
     print_messages((_format_note(note) for note in new_notes), err=True, width=width)

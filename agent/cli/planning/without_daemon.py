@@ -90,6 +90,6 @@ def build_status_from_cluster(daemon_error: str, settings_file: str, kubeconfig:
     snapshot = replace(loaded.with_daemon_restrictions, consolidate=published.status is None)
     prices = loaded.prices or bundled_price_table(snapshot.cluster.region)
     document = build_status_document(snapshot, decide(snapshot, tolerant=True), prices, published.no_leader_message)
-    if published.status is None:
+    if published.status is None:  # ``trouble`` is the document's list of problems
         return replace(document, trouble=(published.missing_status_problem(), *document.trouble))
     return merge_with_leader_status(document, published.status)

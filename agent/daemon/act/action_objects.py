@@ -30,7 +30,9 @@ class EventObject(NamedTuple):
 def object_key_of(action: Action) -> str:
     """Return the key of the object that an action changes. Two actions with the same key never run at once.
 
-    Decisions see these keys in ``Snapshot.busy``, so their format matters outside this module.
+    Decisions see these keys in ``Snapshot.busy``. They look there for the plain name of a NodeClaim or node, an
+    instance's ID, a pod's UID, and the constants from ``agent.core``, so those keys must keep their form. A key such
+    as ``nodeclaim/NAME/status`` does not make the NodeClaim busy, so its action can run beside the NodeClaim's others.
     """
     match action:
         case a.Launch() | a.AdoptMachine():
@@ -73,7 +75,7 @@ def object_key_of(action: Action) -> str:
             return f"provisioningrequest/{action.request}/nodes"
         case a.LaunchBuilder():
             return image_bakes.BUILDER_BUSY_PREFIX + action.name
-        case a.BakingAction():
+        case a.BakingAction():  # must follow its subclass ``LaunchBuilder``
             return f"{type(action).__name__}/{action.name}"
         case a.DeleteTemplate():
             return action.template_id

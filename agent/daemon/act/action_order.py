@@ -2,7 +2,13 @@
 
 Worker threads run the actions in parallel, so an action that depends on another waits for that one's future. The two
 halves of this module must agree: ``SubmittedFutures`` can only make an action wait for one that ``in_submission_order``
-has put before it.
+has put before it. The dependencies are:
+
+* An ``OpenNode``, which uncordons a new node, waits until the pods of its *wave* have their nominatedNodeName. A wave
+  is a group of nodes that are uncordoned together.
+* A ``DisruptNode`` waits for the write of its NodeClaim's status, if that was submitted first, as it is for drift.
+* A ``Launch`` waits for the launches of lower *tiers*, which are for pods of higher priority.
+* A ``Launch`` of a replacement runs only if the ``DisruptNode`` of each node that waits for it has succeeded.
 """
 
 from collections import defaultdict
@@ -21,6 +27,7 @@ class SubmittedFutures:
 
     def __init__(self) -> None:
         self.nominations_by_wave: dict[int, list[Future[None]]] = {}
+        """The executor fills in a wave before it calls ``must_finish_before`` for that wave's first ``OpenNode``."""
         self._tiers_and_launches: list[tuple[int, Future[bool]]] = []
         self._status_writes_by_claim: dict[str, list[Future[bool]]] = {}
         self._disruptions_by_launch_id: dict[int, list[Future[bool]]] = defaultdict(list)
@@ -40,7 +47,6 @@ class SubmittedFutures:
             return self.nominations_by_wave[action.wave]
         if isinstance(action, a.DisruptNode):
             return self._status_writes_by_claim.get(action.claim.name, [])
-        # Launches for pods of higher priority have a lower tier, and are sent to EC2 first.
         tier, _position = _launch_order(action)
         if tier == 0:
             return []
@@ -52,7 +58,7 @@ class SubmittedFutures:
 
 
 def in_submission_order(due: list[Action], plan: Plan) -> list[Action]:
-    """Return the ``due`` actions of the plan, each after those that it waits for.
+    """Return the plan's ``due`` actions (those that are not backing off), each after those that it waits for.
 
     A disruption and the launches of its replacements are left out unless all of them are due.
     """
@@ -73,16 +79,17 @@ def _uncordons_first(actions: list[Action]) -> list[Action]:
 def _disruptions_before_launches(due: list[Action], plan: Plan) -> list[Action]:
     """Return the disruptions that wait for replacements, followed by the other actions in ``_launch_order``.
 
-    ``due`` are the plan's actions that are not backing off. A disruption and the launches of its replacements are
-    returned together or not at all.
+    A disruption and the launches of its replacements are returned together or not at all.
     """
     due_launch_ids = {action.id for action in due if isinstance(action, a.Launch)}
-    disruptions = []
+    disruptions: list[Action] = []
     for action in due:
         replacement_ids = _awaited_replacements(action)
         if replacement_ids and due_launch_ids.issuperset(replacement_ids):
             disruptions.append(action)
 
+    # Withhold the replacements of each disruption that is left out. This goes through the whole plan, because a
+    # disruption that is backing off is not in ``due``.
     disrupted_keys = {object_key_of(action) for action in disruptions}
     withheld_launch_ids: set[int] = set()
     for action in plan.actions:

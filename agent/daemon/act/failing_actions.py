@@ -4,7 +4,8 @@ A single failure is normal, because the next cycle plans the action again. But a
 example for lack of a permission, needs the user's attention.
 
 The report's wording is derived from the action's class name and from the error, so a new type of action needs no entry
-here. For example, ``RelabelNode`` gives "Joinery has failed to relabel node worker-1 for ...".
+here. For example, ``RelabelNode`` gives "Joinery has failed to relabel node worker-1 for ...". Renaming an action's
+class therefore changes what users see, including the reason of its Events.
 """
 
 import re
@@ -61,14 +62,15 @@ class _Failure(msgspec.Struct):
     first_failed_at: datetime
     last_planned_at: datetime
     is_repeated: bool
+    """Whether the action has failed more than once."""
 
 
 class FailingActions:
     """The actions whose last attempt has failed. Thread-safe."""
 
-    def __init__(self, object_key: Callable[[Action], str]) -> None:
-        """Actions of the same type and with the same ``object_key`` count as attempts at the same thing."""
-        self._object_key = object_key
+    def __init__(self, key_of: Callable[[Action], str]) -> None:
+        """Actions of the same type and with the same ``key_of`` (the back-off's key) count as one action's attempts."""
+        self._key_of = key_of
         self._failures: dict[tuple[type, str], _Failure] = {}
         self._lock = threading.Lock()
 
@@ -111,10 +113,11 @@ class FailingActions:
             for failure in self._failures.values():
                 if failure.is_repeated and now - failure.first_failed_at >= REPORT_AFTER:
                     failures_by_type.setdefault(type(failure.action), []).append(failure)
+        # Each list begins with its oldest failure, because ``add`` keeps an existing key's position in the dict.
         return [_as_problem(oldest, len(others), now) for oldest, *others in failures_by_type.values()]
 
     def _key(self, action: Action) -> tuple[type, str]:
-        return type(action), self._object_key(action)
+        return type(action), self._key_of(action)
 
 
 def event_reason(action: Action) -> str:
