@@ -102,7 +102,7 @@ class SimulatedImages:
         return xml_response(call.action, element("return", text="true"))
 
     def tick(self) -> None:
-        """Finish the images that have been pending long enough. There is no timer; the server calls this per call."""
+        """Finish the images that have been pending long enough. There is no timer: each AWS call triggers this."""
         now = time.monotonic()
         images_by_id = moto_backends.ec2_backend(self._region).amis
         for image_id, pending_since in list(self._pending_since.items()):

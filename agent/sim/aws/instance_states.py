@@ -6,8 +6,8 @@ requested. Joinery has to cope with the time in between, so here an instance goe
     (not yet listed) -> pending -> running -> shutting-down -> terminated -> (no longer listed)
                                    running -> stopping -> stopped
 
-There is no timer. The server calls ``tick`` before and after each call. It notes when it first saw an instance's new
-state in moto, and overwrites that state with the intermediate one until the delay has passed.
+There is no timer: the server calls ``tick`` before and after each call. ``tick`` notes when it first saw an instance's
+new state in moto, and overwrites that state with the intermediate one until the delay has passed.
 
 This module also simulates failed status checks and console output, and corrects details of DescribeInstances.
 """
@@ -185,7 +185,7 @@ class InstanceStateMachine:
         * ``impair``: fail the status check ``check``, as if since ``seconds`` ago. ``recover`` undoes that.
         * ``console``: set the console output to ``text``.
         * ``stop``, ``terminate``: as through the API. ``interrupt``: terminate it as the spot market does.
-          For the latter two, ``reason`` overrides the state reason.
+          For ``terminate`` and ``interrupt``, ``reason`` overrides the state reason.
         * ``poweroff``: shut it down from inside, which stops or terminates it, depending on its shutdown behavior.
 
         Raises ``LookupError`` for an unknown instance or action.
@@ -245,7 +245,10 @@ class InstanceStateMachine:
         return None
 
     def with_status_checks(self, response: AwsResponse, form: Form) -> AwsResponse:
-        """Return a DescribeInstanceStatus response with failed checks added, and the filters on checks applied."""
+        """Return a DescribeInstanceStatus response with failed checks added, and the filters on checks applied.
+
+        ``form`` must be the original request, which still has the filters of ``STATUS_CHECK_BY_FILTER``.
+        """
         filters = [
             (STATUS_CHECK_BY_FILTER[ec2_filter["Name"]], filter_values(ec2_filter))
             for ec2_filter in list_items(form, "Filter")

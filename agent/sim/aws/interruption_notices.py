@@ -76,7 +76,7 @@ class NoticeSender:
         self._get_message_delay_seconds = get_message_delay_seconds
         self._event_count = 0
         # These three are keyed by instance ID.
-        self._announced_states: dict[str, str] = {}
+        self._announced_states: dict[str, str] = {}  # the state in the instance's last state-change event
         self._terminate_at: dict[str, float] = {}  # in seconds of time.monotonic
         self._scheduled_events: dict[str, ScheduledEvent] = {}
         self._senders_by_notice: dict[str, Callable[[str, NoticeOptions], None]] = {
@@ -92,8 +92,9 @@ class NoticeSender:
         self._scheduled_events.clear()
 
     def tick(self) -> None:
-        """Terminate the instances whose warning period has ended, and send an event for every change of state.
+        """Terminate the running instances whose warning period has ended, and send an event for every change of state.
 
+        An instance that is not running when its warning period ends is left alone for good.
         There is no timer: the server calls this after each call, and repeatedly while a ReceiveMessage call waits.
         """
         due_ids = [instance_id for instance_id, due_at in self._terminate_at.items() if due_at <= time.monotonic()]

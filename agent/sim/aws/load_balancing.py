@@ -27,7 +27,8 @@ class SimulatedLoadBalancing:
     def __init__(self, region: str, get_delays: Callable[[], Delays]) -> None:
         self._region = region
         self._get_delays = get_delays
-        # Both are keyed by target group ARN and target ID, and are in seconds of ``time.monotonic``.
+        # When a target stops being ``initial`` or ``draining``, in seconds of ``time.monotonic``.
+        # Both are keyed by target group ARN and target ID.
         self._healthy_at: dict[tuple[str, str], float] = {}
         self._drained_at: dict[tuple[str, str], float] = {}
 

@@ -130,6 +130,7 @@ class SimulatedPlacementGroups:
         if group is None:
             return
         for instance_id in instance_ids:
+            # Choose within the loop, so that the instances of one launch spread over the partitions.
             partition = int(form.get("Placement.PartitionNumber", self._emptiest_partition(group)))
             self._membership_by_instance[instance_id] = _Membership(group, partition)
 

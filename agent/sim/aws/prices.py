@@ -22,7 +22,7 @@ _DEDICATED_TENANCY_FACTOR: Final = 1.06
 _SPOT_FRACTION: Final = 0.35
 """The spot price in zone ``a``, as a fraction of the on-demand price."""
 _SPOT_FRACTION_STEP: Final = 0.01
-"""Added for each further letter of the alphabet, so that zones differ in price."""
+"""Added for each further zone letter, so that zones differ in price: 0.36 in zone ``b``, 0.37 in zone ``c``."""
 _UNKNOWN_TYPE_PRICE: Final = 10**15
 """So high that an unknown type sorts after all others."""
 _WITHOUT_SPOT: Final = frozenset({("r7g", "c"), ("t3a", "a"), ("g5", "c")})

@@ -26,9 +26,12 @@ def _bottlerocket_images() -> list[_BottlerocketImage]:
     """Return Bottlerocket's images. Unlike the other distributions, it has one for each version of Kubernetes."""
     images = []
     for minor in range(28, 37):
-        for architecture, in_name, in_id in (("x86_64", "x86_64", "0"), ("arm64", "aarch64", "a")):
-            image_id = f"ami-000000000b{minor}{in_id}1500"
-            name = f"bottlerocket-aws-k8s-1.{minor}-{in_name}-v1.50.0-0a1b2c3d"
+        for architecture, architecture_in_name, architecture_in_id in (
+            ("x86_64", "x86_64", "0"),
+            ("arm64", "aarch64", "a"),
+        ):
+            image_id = f"ami-000000000b{minor}{architecture_in_id}1500"
+            name = f"bottlerocket-aws-k8s-1.{minor}-{architecture_in_name}-v1.50.0-0a1b2c3d"
             images.append(_BottlerocketImage(image_id, name, architecture, f"1.{minor}"))
     return images
 
@@ -43,6 +46,7 @@ def _bottlerocket_parameters() -> dict[str, str]:
 
 
 _IMAGES: Final = (
+    # An older build of the next image, for tests that need two images of one distribution.
     ("ami-0000000000ubu24ol", "ubuntu/images/hvm-ssd-gp3/ubuntu-noble-24.04-amd64-server-20260901", "x86_64"),
     ("ami-0000000000ubu2404", "ubuntu/images/hvm-ssd-gp3/ubuntu-noble-24.04-amd64-server-20261101", "x86_64"),
     ("ami-0000000000ubu24a4", "ubuntu/images/hvm-ssd-gp3/ubuntu-noble-24.04-arm64-server-20261101", "arm64"),

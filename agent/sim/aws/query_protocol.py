@@ -151,14 +151,16 @@ def forward_to_moto(moto: WsgiApp, call: AwsCall, form: Form | None = None) -> A
     request_body = urlencode(form).encode() if form is not None else call.body
     environ["wsgi.input"] = io.BytesIO(request_body)
     environ["CONTENT_LENGTH"] = str(len(request_body))
-    head: dict[str, Any] = {}
+    status_and_headers: dict[str, Any] = {}
 
     def start_response(status: str, headers: list[tuple[str, str]], _error: object = None) -> None:
-        head["status"] = int(status.split(maxsplit=1)[0])
-        head["headers"] = {name.lower(): value for name, value in headers}
+        status_and_headers["status"] = int(status.split(maxsplit=1)[0])
+        status_and_headers["headers"] = {name.lower(): value for name, value in headers}
 
     body = b"".join(moto(environ, start_response))
-    return AwsResponse(head["status"], body, head["headers"].get("content-type", "text/xml"))
+    return AwsResponse(
+        status_and_headers["status"], body, status_and_headers["headers"].get("content-type", "text/xml")
+    )
 
 
 def parse_xml(response: AwsResponse) -> ET.Element:
@@ -253,11 +255,11 @@ def paged_response(call: AwsCall, page_limit: int, describe_all: Callable[[Form]
     expose a caller that stops after the first one.
     """
     form = {key: value for key, value in call.form.items() if key not in {"MaxResults", "NextToken"}}
-    names_instances = any(key.startswith("InstanceId.") for key in form)
-    if call.action == "DescribeInstances" and not names_instances:
+    has_instance_ids = any(key.startswith("InstanceId.") for key in form)
+    if call.action == "DescribeInstances" and not has_instance_ids:
         form["MaxResults"] = str(_UNLIMITED_PAGE_SIZE)  # otherwise moto returns only the first 100
     response = describe_all(form)
-    if response.status != OK or names_instances:  # EC2 does not paginate a request for instance IDs
+    if response.status != OK or has_instance_ids:  # EC2 does not paginate a request for instance IDs
         return response
 
     max_results = int(call.form.get("MaxResults") or 0)

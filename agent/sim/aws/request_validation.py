@@ -55,7 +55,7 @@ class _DocumentedLimit(NamedTuple):
 
 @cache
 def service_model(service: str) -> ServiceModel | None:
-    """Return botocore's model of a service, or None if there is none of this name."""
+    """Return botocore's model of a service, given its signing name or its name in botocore. None if it is unknown."""
     try:
         return botocore.session.get_session().get_service_model(_MODEL_NAME_BY_SIGNING_NAME.get(service, service))
     except UnknownServiceError:

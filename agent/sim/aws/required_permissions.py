@@ -70,6 +70,7 @@ def required_permissions(
     iam_action = f"{service.replace('-', '')}:{action}"  # IAM writes service-quotas as servicequotas
     if iam_action in _ALWAYS_ALLOWED:
         return
+    # These branches, up to the one for load balancers, are for EC2, although they do not check the service.
     if action in _CREATED_RESOURCE_TYPE:
         yield from _creation_permissions(action, form, scope)
     elif action == "RunInstances":
@@ -126,7 +127,7 @@ def _creation_permissions(action: str, form: Form, scope: IamScope) -> Iterator[
     if action != "CreateFleet":
         return
 
-    config = next(list_items(form, "LaunchTemplateConfigs"))
+    config = next(list_items(form, "LaunchTemplateConfigs"))  # any further launch templates are not checked
     template_id = config.get("LaunchTemplateSpecification.LaunchTemplateId", "")
     for iam_action in _CREATE_FLEET_ACTIONS:
         yield _check_on_existing(iam_action, "launch-template", template_id, scope)
@@ -170,6 +171,7 @@ def _launch_permissions(
     """Yield the permissions needed to launch an instance from any of the RunInstances forms in ``launches``.
 
     ``iam_actions`` are checked on the images, subnets and other existing resources. There must be at least one launch.
+    The launches may differ in their image and subnet; all other resources are read from the first.
     """
     for arn, tagged_id in _resources_used(launches, scope).items():
         context = _resource_tag_context(scope.tags_of(tagged_id)) if tagged_id else {}

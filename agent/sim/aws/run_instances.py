@@ -43,7 +43,10 @@ from agent.sim.aws.query_protocol import (
 
 _MAX_USER_DATA_BYTES: Final = 16_384
 _DEFAULT_INSTANCE_TYPE: Final = "m1.small"
-"""What EC2 launches if the request names no type."""
+"""What EC2 launches if the request names no type. The simulation lacks this type, and so rejects such a request.
+
+The code that runs after ``_check_instance_type`` can therefore rely on ``InstanceType`` being in the form.
+"""
 
 
 class InstanceLauncher:
@@ -275,6 +278,7 @@ class InstanceLauncher:
 
 def is_user_data_too_large(base64_text: str) -> bool:
     """Return whether userData exceeds EC2's limit, which applies to the decoded bytes."""
+    # Four characters of base64 hold three bytes, less one for each "=" at the end.
     padding = base64_text[-2:].count("=")
     decoded_bytes = len(base64_text) * 3 // 4 - padding
     return decoded_bytes > _MAX_USER_DATA_BYTES

@@ -82,7 +82,8 @@ class SimulatedAws:
     2. Its parameters are validated, and the caller's IAM policies are checked.
     3. It goes to its handler in ``_build_handlers``, or else to moto.
 
-    Each request has its own thread. Moto and the simulation's parts are not thread-safe, so ``_lock`` guards them all.
+    Each request has its own thread. Moto and the simulation's parts are not thread-safe, so ``_lock`` guards them.
+    Only ``FaultInjector`` has its own lock, so that step 1 can delay one call without blocking the others.
     Nothing runs in the background: time-based changes are caught up on (``tick``) whenever a request arrives.
     """
 
@@ -200,6 +201,7 @@ class SimulatedAws:
         if rule is not None:
             if rule.delay_seconds:
                 _pause(rule.delay_seconds)
+            # ``FaultRule.moment`` describes the four kinds. With "after" and "delay", the call is executed below.
             if rule.moment == "before":
                 return error_response(call, rule.code, rule.message, rule.status)
             if rule.moment == "cut":
@@ -318,9 +320,11 @@ class SimulatedAws:
         return self._prices.describe_spot_price_history(zones_by_type, instance_types)
 
     def _describe_commitments(self, call: AwsCall) -> AwsResponse:
+        """Handle the calls that list Reserved Instances and Savings Plans."""
         return self._account.commitments.describe(call, self._region)
 
     def _get_service_quota(self, call: AwsCall) -> AwsResponse:
+        # Do not register the account's method as the handler: it would stay bound to the first account.
         return self._account.get_service_quota(call)
 
     def _get_caller_identity(self, call: AwsCall) -> AwsResponse | None:

@@ -27,7 +27,7 @@ SEEDED_ZONE_LETTERS: Final = ("a", "c")
 CREDENTIALS: Final = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test"}
 """Dummy credentials that may do anything, because no role with policies has the name ``test`` (see ``iam``)."""
 
-_BILLED_STATES: Final = frozenset({"pending", "running", "stopping", "stopped"})
+_ALIVE_STATES: Final = frozenset({"pending", "running", "stopping", "stopped"})
 """The states in which an instance, or at least its volumes, cost money."""
 _STOP_TIMEOUT_SECONDS: Final = 5.0
 _REQUEST_TIMEOUT_SECONDS: Final = 30
@@ -64,7 +64,7 @@ class ListedInstance(msgspec.Struct, frozen=True, rename="camel"):
     @property
     def alive(self) -> bool:
         """Whether the instance is neither shutting down nor terminated. A stopped one still has volumes."""
-        return self.state in _BILLED_STATES
+        return self.state in _ALIVE_STATES
 
 
 class AdminClient:
@@ -120,7 +120,7 @@ class AdminClient:
 
     def alive(self) -> list[dict[str, Any]]:
         """Return those of ``instances`` that are neither shutting down nor terminated."""
-        return [instance for instance in self.instances() if instance["state"] in _BILLED_STATES]
+        return [instance for instance in self.instances() if instance["state"] in _ALIVE_STATES]
 
     def state(self, instance_id: str) -> str:
         """Return the state of an instance, such as ``running``. The instance must exist."""

@@ -107,6 +107,7 @@ def _choose_node(pod: Pod, node_infos: list[_NodeInfo]) -> _NodeInfo | _Unschedu
     if unsupported := _unsupported_constraints(pod):
         return _Unschedulable(f"the sandbox's scheduler does not support {unsupported}, so this pod is not scheduled.")
 
+    # Hard means DoNotSchedule. Kubernetes allows a pod only one such constraint for each topologyKey.
     hard_spreads = (spread for spread in pod.spread if spread.hard)
     domains_by_key = {spread.topology_key: _domains_within_skew(pod, spread, node_infos) for spread in hard_spreads}
     node_counts_by_reason: Counter[str] = Counter()
@@ -137,7 +138,10 @@ def _unsupported_constraints(pod: Pod) -> str:
 
 
 def _domains_within_skew(pod: Pod, spread: TopologySpread, node_infos: list[_NodeInfo]) -> set[str]:
-    """Return the topology domains, such as zones, in which adding the pod would not exceed the constraint's maxSkew."""
+    """Return the topology domains, such as zones, in which adding the pod would not exceed the constraint's maxSkew.
+
+    For example, if zones a, b and c have 2, 1 and 1 matching pods and maxSkew is 1, these are b and c.
+    """
     selector = Requirements.of(spread.selector or ())
 
     def is_counted(other: Pod) -> bool:

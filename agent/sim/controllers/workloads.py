@@ -104,7 +104,10 @@ def _create_replica_set(deployment: Manifest, name: str) -> ApiWrite:
 
 
 def _scale_replica_sets(deployment: Manifest, owned_sets: list[Manifest], current_set: Manifest) -> Iterator[ApiWrite]:
-    """Yield patches that give the current ReplicaSet all replicas, and each older one at most the unready ones."""
+    """Yield patches that give the current ReplicaSet all replicas, and shrink the older ones as its pods become ready.
+
+    For example, if 3 of the 5 new pods are ready, each older ReplicaSet keeps at most 2 replicas.
+    """
     desired = _desired_replicas(deployment)
     ready = int(current_set.get("status", {}).get("readyReplicas") or 0)
     not_yet_ready = max(0, desired - ready)
@@ -322,7 +325,10 @@ def _desired_replicas(workload: Manifest) -> int:
 
 
 def _revision_name(workload: Manifest) -> str:
-    """Return the workload's name with a hash of its pod template, such as ``web-3f2a9c01de``."""
+    """Return the workload's name with a hash of its pod template, such as ``web-3f2a9c01de``.
+
+    It is the name of a Deployment's current ReplicaSet, and the ``_REVISION_LABEL`` of a StatefulSet's current pods.
+    """
     template_json = msgspec.json.encode(workload["spec"]["template"], order="sorted")
     return f"{workload['metadata']['name']}-{hashlib.sha256(template_json).hexdigest()[:10]}"
 

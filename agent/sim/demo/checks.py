@@ -53,7 +53,6 @@ class Check(msgspec.Struct, frozen=True):
     description: str
     """The statement that should be true, as the demo prints it."""
     passed: bool
-    """Whether the check passed."""
     found: str = ""
     """What was observed instead. It is only meaningful, and only printed, if the check failed."""
 

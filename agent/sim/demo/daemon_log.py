@@ -84,6 +84,7 @@ class DaemonLogFollower:
             self._print_node_action_once(action, object_name, reason)
 
     def _print_node_action_once(self, action: str, node_name: str, reason: str) -> None:
+        """Print an action unless it was already printed for this node, and forget what blocked the node."""
         if (action, node_name) in self._printed_actions:
             return
         self._printed_actions.add((action, node_name))

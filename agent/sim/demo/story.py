@@ -48,7 +48,7 @@ _DESCRIPTION_BY_BOOT_PHASE: Final = {
     "user-script": "it ran the script of its EC2NodeClass",
     "joined": "it became a node of the cluster",
 }
-"""The main phases of an instance's boot script, in their order."""
+"""The main phases of an instance's boot script, in their order. The script prints each as ``phase=NAME``."""
 
 
 class DemoScript(msgspec.Struct, frozen=True):
@@ -91,8 +91,8 @@ class DemoRunner:
         """The launched instances. Only ``_wait`` updates it."""
         self._fixed_names = frozenset(spec.name for spec in sandbox.fixed)
         self._fixed_nodes_before: dict[str, NodeFingerprint] = {}
-        self._peak_worker_nodes: list[str] = []
-        """The node of each scan worker after the scale-up, so names repeat. A node's name is its instance ID."""
+        self._node_of_each_peak_worker: list[str] = []
+        """A node name for each scan worker at the *peak*, after the scale-up. A node's name is its instance ID."""
 
     def run(self) -> bool:
         """Play all steps, print the bill and the final checks, and return whether all checks passed."""
@@ -156,12 +156,12 @@ class DemoRunner:
             until=lambda: len(self._ready_workers()) == worker_count,
             progress=lambda: f"instances boot and join: {self._describe_boot_progress()}",
         )
-        self._peak_worker_nodes = [str(pod["spec"]["nodeName"]) for pod in self._ready_workers()]
+        self._node_of_each_peak_worker = [str(pod["spec"]["nodeName"]) for pod in self._ready_workers()]
 
-        node_count = len(set(self._peak_worker_nodes))
+        node_count = len(set(self._node_of_each_peak_worker))
         self._terminal.say(f"{worker_count} of {worker_count} scan workers run, on {node_count} new nodes", "good")
         self._terminal.table(self._launched_node_rows())
-        hourly_price = self._bill.hourly_nano(self._peak_worker_nodes)
+        hourly_price = self._bill.hourly_nano(self._node_of_each_peak_worker)
         price_per_pod = hourly_price // worker_count
         self._terminal.note(
             f"together {format_dollars(hourly_price)} an hour, {format_dollars(price_per_pod)} for each pod"
@@ -220,7 +220,7 @@ class DemoRunner:
             f"this queue: {format_dollars(total_cost)} (EC2 bills by the second, one minute minimum)", "money"
         )
 
-        peak_price = self._bill.hourly_nano(self._peak_worker_nodes)
+        peak_price = self._bill.hourly_nano(self._node_of_each_peak_worker)
         if not peak_price:
             return  # the demo failed before the scan workers ran
         per_hour = format_dollars(peak_price)
@@ -297,7 +297,7 @@ class DemoRunner:
         are_nodes_settled = all(
             is_condition_true(claim, "Initialized") and not is_terminating(claim) for claim in nodeclaims
         )
-        # This compares the prices per pod without a division.
+        # This is current price / replicas <= price_before / worker_count, multiplied out to stay in integers.
         is_cheap_enough = self._current_hourly_price() * self._script.worker_count <= price_before * replicas
         return len(self._ready_workers()) == replicas and are_nodes_settled and is_cheap_enough
 
@@ -333,7 +333,7 @@ class DemoRunner:
         return [instance for instance in self._sandbox.ec2.listed() if is_launched_by_joinery(instance.tags)]
 
     def _current_hourly_price(self) -> int:
-        """Return the combined price of the launched instances that are still alive."""
+        """Return the combined price of the launched instances that were alive at the last poll of ``_wait``."""
         return sum(entry.hourly_nano for entry in self._bill.entries.values() if not entry.has_ended)
 
     def _workers(self) -> list[Manifest]:
@@ -363,8 +363,8 @@ class DemoRunner:
         )
         return DemoObservations(
             worker_count=self._script.worker_count,
-            worker_nodes=frozenset(self._peak_worker_nodes),
-            running_worker_count=len(self._peak_worker_nodes),
+            worker_nodes=frozenset(self._node_of_each_peak_worker),
+            running_worker_count=len(self._node_of_each_peak_worker),
             fixed_before=self._fixed_nodes_before,
             fixed_after=self._fixed_node_fingerprints(),
             instances=instances,
@@ -417,7 +417,7 @@ class DemoRunner:
             vcpus, memory_mib = vcpus_and_memory(instance.type)
             memory_gib = memory_mib // _MIB_PER_GIB
             price_text = f"{format_dollars(entry.hourly_nano)}/h"
-            pod_count = self._peak_worker_nodes.count(instance.id)
+            pod_count = self._node_of_each_peak_worker.count(instance.id)
             rows.append((instance.type, str(vcpus), str(memory_gib), price_text, str(pod_count), instance.id))
         return rows
 
