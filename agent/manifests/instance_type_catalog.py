@@ -168,7 +168,7 @@ def _catalog_error(source: str, path: str, message: str) -> ManifestError:
 
 
 def _to_instance_type(entry: CatalogInstanceType) -> InstanceType:
-    """Convert an entry of the catalog. Raises ``QuantityError`` if an amount is too large."""
+    """Convert an entry of the catalog. Raises ``QuantityError`` if an amount is not a quantity."""
     return InstanceType(
         name=InstanceTypeName(entry.name),
         capacity=_to_resources(entry.capacity),
