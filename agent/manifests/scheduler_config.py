@@ -139,7 +139,7 @@ def config_path(pod: Mapping[str, Any]) -> str | None:
         spec = msgspec.convert(pod, _Pod).spec
     except msgspec.ValidationError as error:
         raise SchedulerConfigError(f"not a pod: {error}") from error
-    container = spec.containers[0]
+    container = spec.containers[0]  # kubeadm's static pod has only one
     command_line = [*(container.command or ()), *(container.args or ())]
     flag_value = _last_config_flag(command_line)
     if not flag_value:
@@ -191,7 +191,7 @@ def _profile_constraints(profile: _Profile) -> Iterator[DefaultSpreadConstraint]
         return
     raw_constraints = _spread_plugin_args(profile).get("defaultConstraints") or []
     for raw_constraint in msgspec.convert(raw_constraints, list[dict[str, Any]]):
-        # kube-scheduler accepts matchLabelKeys here, but replaces the selector that they go into.
+        # kube-scheduler accepts matchLabelKeys here, but they have no effect. The model would reject the field.
         fields = {key: value for key, value in raw_constraint.items() if key != "matchLabelKeys"}
         result = validate_object(DefaultSpreadConstraint, fields | {"schedulerName": profile.scheduler_name})
         if result.errors or result.value is None:

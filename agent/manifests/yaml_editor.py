@@ -18,6 +18,9 @@ import yaml
 from agent.manifests.validation.yaml_parser import parse_documents
 from agent.manifests.yaml_writer import dump_inline, dump_manifest
 
+type _Patches = Mapping[tuple[str, str], Mapping[str, Any]]
+"""Merge patches, by the kind and name of the object to change."""
+
 _BOM: Final = "\ufeff"
 _AFTER_NEWLINE: Final = re.compile(r"(?<=\n)")
 
@@ -34,9 +37,7 @@ class TextEdit(NamedTuple):
     text: str
 
 
-def find_edits(
-    original: str, patches: Mapping[tuple[str, str], Mapping[str, Any]], added: Sequence[object] = ()
-) -> list[TextEdit]:
+def find_edits(original: str, patches: _Patches, added: Sequence[object] = ()) -> list[TextEdit]:
     """Return the edits that patch objects in the text ``original``, sorted by position.
 
     Args:
@@ -47,6 +48,7 @@ def find_edits(
     Raises:
         NotEditable: the text is JSON, or the edits would not give exactly the desired values.
     """
+    # Positions refer to ``text``, until ``_adapt_to_original`` converts them to positions in ``original``.
     text = original.removeprefix(_BOM)
     if text.lstrip().startswith("{"):
         raise NotEditable("it is JSON, not YAML")
@@ -61,6 +63,7 @@ def find_edits(
         for node, old, new in zip(root_nodes, old_documents, new_documents, strict=True):
             edits += _edit_node(text, node, old, new)
         edits += [TextEdit(len(text), len(text), f"---\n{dump_manifest(document)}") for document in added]
+        # The sort must be stable: if a nested map and its parent both append at one position, the nested one is first.
         edits.sort(key=lambda edit: edit.start)
         edits = _adapt_to_original(original, edits)
 
@@ -82,7 +85,7 @@ def apply_edits(text: str, edits: Sequence[TextEdit]) -> str:
 
 
 def _with_final_newline(text: str) -> str:
-    """Return the text as kubectl reads it. That matters if the last line is part of a block of text."""
+    """Return the text as kubectl reads it. If the file ends in a block of text (|), the newline changes its value."""
     return text if text.endswith("\n") else text + "\n"
 
 
@@ -105,7 +108,7 @@ def _adapt_to_original(original: str, edits: Sequence[TextEdit]) -> list[TextEdi
     return adapted_edits
 
 
-def _apply_patches(document: Any, patches: Mapping[tuple[str, str], Mapping[str, Any]]) -> Any:  # noqa: ANN401 - any YAML value
+def _apply_patches(document: Any, patches: _Patches) -> Any:  # noqa: ANN401 - any YAML value
     """Return a copy of the document with its patch applied. In a List, each item gets its own patch."""
     match document:
         case {"items": list(items)}:
@@ -168,7 +171,7 @@ def _append_entries(text: str, node: yaml.Node, entries: dict[str, Any] | list[A
         return TextEdit(end, end, f", {without_brackets}")
 
     # Align the new lines with the last entry's key, or in a list with its dash.
-    if isinstance(last_entry, tuple):
+    if isinstance(last_entry, tuple):  # a mapping's entry
         key_node, _ = last_entry
         entry_start = key_node.start_mark.index
     else:

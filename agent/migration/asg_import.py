@@ -96,7 +96,7 @@ class _CapacityShare(msgspec.Struct, frozen=True):
     size: int
     """In the unit of the group's DesiredCapacityType: weighted instances, vCPUs or MiB."""
     weight: int = 0
-    """The NodePool's ``spec.weight``, which is left out if it is 0."""
+    """The NodePool's ``spec.weight``, or 0 for none. It is unrelated to an instance type's WeightedCapacity."""
 
 
 def import_group(
@@ -104,15 +104,15 @@ def import_group(
 ) -> ImportedGroup:
     """Return the NodePools and EC2NodeClasses that replace a group, with notes on the differences.
 
-    ``bound_target_groups`` are those that the cluster's TargetGroupBindings refer to, or None if that is not known.
-    Their controller registers new nodes, so Joinery does not.
+    ``bound_target_groups`` are the target groups that the cluster's TargetGroupBindings refer to, or None if that is
+    not known. The AWS Load Balancer Controller registers new nodes in those, so Joinery does not.
 
     Raises ``MissingDescription`` if the group's launch template or launch configuration is not among the
     descriptions, or if its operating system is not supported.
     """
     notes: list[str] = []
     name = _unique_name(str(group.get("AutoScalingGroupName")), descriptions)
-    tags = {str(tag.get("Key")): tag for tag in group.get("Tags") or ()}
+    tags: dict[str, Description] = {str(tag.get("Key")): tag for tag in group.get("Tags") or ()}  # AWS's whole record
     instance_tags = {key: str(tag.get("Value") or "") for key, tag in tags.items() if tag.get("PropagateAtLaunch")}
     subnets = _subnets(group, notes)
     target_groups = _target_groups_to_join(group, bound_target_groups, notes)
@@ -284,7 +284,8 @@ def _instance_type_requirements(
 ) -> list[Requirement]:
     """Return the requirements that select the variant's instance types, by attributes or else by name.
 
-    Overrides take precedence over the launch template.
+    The first of these that exists is used: the overrides' attributes, the overrides' types, the launch template's
+    attributes, the launch template's type.
     """
     template, overrides = variant
     instance_types = [str(override["InstanceType"]) for override in overrides if override.get("InstanceType")]
@@ -339,6 +340,7 @@ def _capacity_shares(group: Description, node_class: ImportedNodeClass, notes: l
     if node_class.is_dedicated and (node_class.capacity_types == ("spot",) or distribution):
         notes.append("Joinery launches Dedicated Instances only on demand, never as spot instances")
         return [_CapacityShare("", ("on-demand",), max_size)]
+    # A launch template that asks for spot instances, or a capacity reservation, wins over the distribution.
     if distribution is None or node_class.capacity_types:
         return [_CapacityShare("", node_class.capacity_types or ("on-demand",), max_size)]
 
@@ -376,6 +378,7 @@ def _limits(
         return {"cpu": share.size}
     if unit == "memory-mib":
         return {"memory": f"{share.size}Mi"}
+    # An instance counts as its type's WeightedCapacity: at a weight of 4, a size of 10 allows 2 nodes.
     weights = [float(override.get("WeightedCapacity") or 1) for override in overrides] or [1.0]
     if min(weights) == max(weights):
         return {"nodes": int(share.size // weights[0])}
@@ -417,6 +420,7 @@ def _unique_name(group_name: str, descriptions: AwsDescriptions) -> str:
     """Return the name for a group's manifests. A hash is appended if another group would get the same name."""
     other_group_names = {str(group.get("AutoScalingGroupName")) for group in descriptions.groups} - {group_name}
     name = kubernetes_name(group_name)
+    # Of the groups My_Group and my-group, the second keeps its name, and the first gets the hash.
     if name == group_name or name not in map(kubernetes_name, other_group_names):
         return name
     suffix = f"-{hashlib.sha256(group_name.encode()).hexdigest()[:6]}"

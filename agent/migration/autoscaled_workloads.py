@@ -72,7 +72,7 @@ def read_idle_workloads(api: KubeApi, namespace: str | None = None) -> Iterator[
                 continue
             metadata = {key: workload["metadata"][key] for key in ("name", "namespace")}
             template_spec = _nested_map(workload, "spec", *kind.template_path, "spec")
-            pod_spec = apply_admission(template_spec, metadata["namespace"], limit_ranges, ())
+            pod_spec = apply_admission(template_spec, metadata["namespace"], limit_ranges, ())  # no RuntimeClasses
             try:
                 yield IdleWorkload(kind.name, wire.pod(msgspec.json.encode({"metadata": metadata, "spec": pod_spec})))
             except WireDecodeError:

@@ -64,6 +64,7 @@ def read_first_containers(
         template_spec = template_specs.get(uid, {})
         if not template_spec.get("containers") or _has_pod_level_memory(template_spec):
             continue
+        # Start from the template, and merge in one pod after another.
         container = first_containers.get(uid) or _parse_container(template_spec["containers"][0])
         first_containers[uid] = _merge_with_pod(container, pod)
     return first_containers

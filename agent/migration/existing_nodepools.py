@@ -34,7 +34,8 @@ def manifests_to_add(
     stored one launches the same instances; its pools then use that one.
 
     Args:
-        imported: The new pools and their classes. The pools that are returned are these same objects, renamed in place.
+        imported: The new pools and their classes. The returned pools are these same objects: their names and
+            ``nodeClassRef`` are changed in place. The returned classes are copies.
         stored: The cluster's pools and classes.
         notes: Receives a message for the user about each pool that is left out.
         changed_pools: The stored pools whose workers have changed since their import. They get no such message,
@@ -118,7 +119,8 @@ def _workers(pool: Manifest) -> set[str]:
 def _pools_that_cover_workers(imported: Manifest, stored_pools: Mapping[str, Manifest]) -> list[str]:
     """Return the names of the stored pools that together have all of this pool's workers; empty if some are missing.
 
-    Workers that are alike now may have got a pool each in an earlier import, as when only their small disks differed.
+    An earlier import may have made several pools for workers that now get one, for example because their disks differed
+    and all are now enlarged to the same minimum.
     """
     workers = _workers(imported)
     pool_names = []
@@ -131,17 +133,23 @@ def _pools_that_cover_workers(imported: Manifest, stored_pools: Mapping[str, Man
 
 
 def _find_equivalent_pool(imported: Manifest, stored_pools: Mapping[str, Manifest], equivalent_class: str) -> str:
-    """Return the name of a stored pool that was imported from the same workers or makes the same nodes, or else "".
+    """Return the name of one stored pool that has all of this pool's workers or makes the same nodes, or else "".
 
     ``equivalent_class`` is the result of ``_find_equivalent_class`` for the imported pool's class.
     """
     for name, stored in stored_pools.items():
-        old = parse_node_pool(stored)
+        existing = parse_node_pool(stored)
         new = parse_node_pool(imported)
-        # The imported pool has no minimum memory yet, and whichever the stored one has is its user's choice.
-        old_requirements = tuple(required for required in old.requirements if required.key != names.INSTANCE_MEMORY)
-        has_same_template = (old.labels, old.taints, old_requirements) == (new.labels, new.taints, new.requirements)
-        makes_same_nodes = has_same_template and old.node_class == equivalent_class
+        # Ignore the minimum memory. The imported pool gets its own only later, and the user may have edited this one.
+        existing_requirements = tuple(
+            required for required in existing.requirements if required.key != names.INSTANCE_MEMORY
+        )
+        has_same_template = (existing.labels, existing.taints, existing_requirements) == (
+            new.labels,
+            new.taints,
+            new.requirements,
+        )
+        makes_same_nodes = has_same_template and existing.node_class == equivalent_class
         if _workers(stored) >= _workers(imported) or makes_same_nodes:
             return name
     return ""
@@ -157,10 +165,10 @@ def _find_equivalent_class(imported: Manifest, stored_classes: Mapping[str, Mani
 
 def _launches_same_instances(stored: Manifest, imported: Manifest) -> bool:
     """Return whether a stored class launches the same instances as an imported one, in at least its subnets."""
-    old = parse_node_class(stored)
+    existing = parse_node_class(stored)
     # Earlier releases imported classes without a minimum disk size and without reserved memory. Such a class still
     # counts as the same, so it is compared as it would be imported today.
-    is_valid = old.spec is not None
+    is_valid = existing.spec is not None
     enlarged_spec = with_min_image_disk(stored["spec"]) if is_valid else stored["spec"]
     accepted_specs = (enlarged_spec, with_system_reserved(enlarged_spec))
     accepted_hashes = {parse_node_class(stored | {"spec": spec}).hash for spec in accepted_specs}
@@ -169,7 +177,7 @@ def _launches_same_instances(stored: Manifest, imported: Manifest) -> bool:
     stored_subnets = stored["spec"].get("subnetSelectorTerms") or ()
     return (
         new.hash in accepted_hashes
-        and target_groups_in(old.meta) == target_groups_in(new.meta)
+        and target_groups_in(existing.meta) == target_groups_in(new.meta)
         and all(stored["spec"].get(field) == imported["spec"].get(field) for field in _SELECTOR_FIELDS)
         and all(term in stored_subnets for term in imported["spec"]["subnetSelectorTerms"])
     )

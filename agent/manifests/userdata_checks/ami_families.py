@@ -24,13 +24,13 @@ _FIRST_MINOR_WITHOUT_CGROUP_V1: Final = 35
 class AmiSource(msgspec.Struct, frozen=True):
     """Where a Linux distribution publishes its official AMIs: in public SSM parameters, or in its own AWS account.
 
-    Parameter names and image names contain placeholders. ``{version}`` is the version in an image alias such as
-    ``ubuntu@24.04``. ``{kubernetes}`` is the cluster's minor version. ``{amd64}`` and ``{x86_64}`` both stand for the
-    architecture, in the publisher's spelling.
+    In ``names`` and ``parameters``, ``{version}`` is the version in an image alias such as ``ubuntu@24.04``. Only
+    ``parameters`` may have three more placeholders. ``{kubernetes}`` is the cluster's minor version. ``{amd64}`` and
+    ``{x86_64}`` both stand for the architecture: each becomes its own name on Intel and AMD, and arm64 on Graviton.
     """
 
     names: tuple[str, ...]
-    """Patterns of the images' names."""
+    """Patterns of the images' names, with EC2's wildcard *."""
     latest: tuple[str, ...]
     """The versions that ``latest`` stands for. The first one that has a published image is used."""
     other_versions: tuple[str, ...] = ()
@@ -47,7 +47,7 @@ class AmiSource(msgspec.Struct, frozen=True):
     If it is empty, only the images of the versions in ``latest`` count.
     """
     cgroup_v2_from: int = 0
-    """The first major version that boots with cgroup v2, or 0 if versions are not checked for that."""
+    """The distribution's first major version that boots with cgroup v2, or 0 if versions are not checked for that."""
 
     def versions(self, version: str) -> tuple[str, ...]:
         """Return the versions that an alias's version stands for; empty if the version is not supported."""
@@ -97,7 +97,7 @@ class AmiFamily(msgspec.Struct, frozen=True):
     package_manager: Literal["apt", "dnf", "none"] = "none"
     """The tool that installs containerd and the kubelet; "none" if they are downloaded or are in the image."""
     missing_interpreters: tuple[str, ...] = ()
-    """Interpreters that its images do not have, though those of the other families do."""
+    """Interpreters that its images lack, though those of other families have them. "python" also covers python3."""
     root_device: str = ""
     """Device name of the first disk; empty if it depends on the image."""
     data_device: str = ""

@@ -26,7 +26,10 @@ _COMMENT: Final = re.compile(r"(^|\s)#.*")
 _DATA_FILE: Final = re.compile(r"(?<![\w./-])[\w./-]+\.(?:log|out|ya?ml|json|conf|cfg|done)\b")
 """The path of a file that is not a program, such as /var/log/kubeadm-join.log."""
 TOKEN: Final = re.compile(r"(?<![\w.-])(?=[a-z.]*[0-9])[a-z0-9]{6}\.[a-z0-9]{16}(?![\w.-])")
-"""A bootstrap token (kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens), but not part of a host name."""
+"""A bootstrap token (kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens): abcdef.0123456789abcdef.
+
+To tell it from a host name, it must have a digit, and must not be part of a longer name.
+"""
 REMOVED_SECRET: Final = "REMOVED_SECRET"  # noqa: S105 - a placeholder, not a secret
 """What `joinery import` prints in place of a secret."""
 _SETS_HOST_NAME: Final = re.compile(
@@ -120,7 +123,8 @@ def calls_kubeadm_join(text: str) -> bool:
     """Return whether the text seems to call ``kubeadm join``, outside comment lines.
 
     It is enough that the word "join" follows "kubeadm" on one line, which may be continued by backslashes. So
-    a script named kubeadm-join.sh counts, but the name of a log or a configuration file does not.
+    a script named kubeadm-join.sh counts, but the name of a log or a configuration file does not. For a script,
+    True makes Joinery leave out its own join.
     """
     code = _DATA_FILE.sub("", _without_comment_lines(text))
     return re.search(r"\bkubeadm\b([^\n]|\\\n)*\bjoin\b", code, re.IGNORECASE) is not None
@@ -129,7 +133,8 @@ def calls_kubeadm_join(text: str) -> bool:
 def has_join_command(text: str) -> bool:
     """Return whether the text contains the command ``kubeadm join`` outside comment lines.
 
-    This is stricter than ``calls_kubeadm_join``: a script's name such as kubeadm-join.sh does not count.
+    This is stricter than ``calls_kubeadm_join``: a script's name such as kubeadm-join.sh does not count. It is for the
+    parts that are not scripts, where True rejects the userData, and a cloud-config may well write such a file.
     """
     command = r"\bkubeadm(?![\w./-])([^\n]|\\\n)*(?<![\w./-])join(?![\w./-])"
     return re.search(command, _without_comment_lines(text), re.IGNORECASE) is not None

@@ -42,7 +42,10 @@ from agent.manifests.userdata_checks.shell_scripts import (
 EKS_ONLY: Final = ("/etc/eks/bootstrap.sh", "nodeadm")
 """Programs that join a node to EKS; only EKS's own images have them."""
 ALWAYS_FITTING_BYTES: Final = 1_024
-"""userData up to this size fits into EC2's limit together with Joinery's own, even if it cannot be compressed."""
+"""userData up to this size fits into EC2's limit together with Joinery's own, even if it cannot be compressed.
+
+tests/join/test_nodeclass_readiness.py checks that against the templates.
+"""
 
 
 class UserData(msgspec.Struct, frozen=True):
@@ -63,7 +66,7 @@ class UserData(msgspec.Struct, frozen=True):
 def read_user_data(family: str, text: str) -> UserData:
     """Check the userData text for this image family, and split it into scripts, cloud-init parts and settings.
 
-    The family must be one for which Joinery generates userData.
+    ``family`` is a value of ``spec.amiFamily`` for which Joinery generates userData: not Custom, and none of EKS's.
 
     Raises:
         InvalidUserData: the text is not in the family's format, or would not work as intended.
@@ -149,7 +152,7 @@ def user_data_notes(family: str, text: str) -> Iterator[str]:
     if has_token(content):
         fix = "remove it" if is_bottlerocket else "write $BOOTSTRAP_TOKEN, which each instance reads at boot"
         yield f"it contains a join token, which expires after 24 hours by default; {fix}"
-    if script_sets_host_name(content) or config_sets_host_name(text):
+    if script_sets_host_name(content) or config_sets_host_name(text):  # the latter needs the separate parts
         yield "it changes the hostname, but nodes are named by instance ID (setting nodeName); leave out the name"
 
 

@@ -28,7 +28,7 @@ _MOVED_FIELDS: Final[dict[FieldPath, str]] = {
     ("spec", "template", "spec", "nodeClassRef", "apiVersion"): "group, without a version,",
     ("spec", "nodeClassRef", "apiVersion"): "group, without a version,",
 }
-"""Fields of earlier API versions, with their replacements."""
+"""Fields of earlier API versions, with their replacements, worded for "it is … since karpenter.sh/v1"."""
 _MESSAGES: Final = {
     "rule": "{text}",  # Joinery's own errors, from ``string_formats.validation_error``
     "missing": "is required",
@@ -118,8 +118,10 @@ def describe_error(error: ErrorDetails, path: FieldPath, model: type[BaseModel])
 
 
 QUOTING_HINT: Final = re.compile(r'(?<=must be a string) \(write "([^"]*)"\)$')
-"""Matches what ``_quoting_hint`` returns, and captures the value. tests/manifests/kinds/test_nodepool_lint.py has a
-case with ``1.10`` that needs this pattern to match."""
+"""Matches "must be a string" with its ``_quoting_hint``, and captures the value, which ``original_spelling`` corrects.
+
+If you reword that message or the hint, change this pattern too.
+"""
 
 
 def _quoting_hint(value: object) -> str:
@@ -193,7 +195,8 @@ def _field_models(model: type[BaseModel]) -> dict[str, type[BaseModel] | None]:
 def _child_type(annotation: Any, step: str | int) -> Any:  # noqa: ANN401  any type
     """Return the type of the field ``step`` if ``annotation`` is a model, or None if there is no such field.
 
-    For a container type such as ``tuple[Taint, ...]``, returns its first type argument instead.
+    For a container type such as ``tuple[Taint, ...]``, returns its first type argument instead. For a dict, that is
+    the type of the keys, so this cannot step into a map of models.
     """
     model = _as_model(annotation) if isinstance(step, str) else None
     if model is None:

@@ -44,7 +44,7 @@ def with_original_spelling(message: str, path: str, text: str) -> str:
     return f"{message[: hint.start()]} (write {quoted})"
 
 
-@functools.lru_cache(maxsize=1)  # the errors of one file are made one after another
+@functools.lru_cache(maxsize=1)  # one is enough, because all errors of a file are reported before the next file's
 def _find_scalars(text: str) -> list[_Scalar]:
     """Return the numbers and booleans of all documents in a YAML file."""
     scalars: list[_Scalar] = []

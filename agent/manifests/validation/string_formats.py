@@ -20,7 +20,7 @@ from pydantic_core import CoreSchema, PydanticCustomError, core_schema
 from agent.model.durations import DurationError, parse_duration
 from agent.model.quantity import QuantityError, parse_amount
 
-# These patterns also go into the CRDs, so they must be valid in Go's regular expressions too.
+# These patterns also go into the CRDs; see ``Matching``.
 NAME_PART: Final = "([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)"
 """A label's value, or the part of a label's key after the slash."""
 DNS_SUBDOMAIN: Final = "[a-z0-9]([a-z0-9-]*[a-z0-9])?(\\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*"
@@ -87,7 +87,10 @@ class Between(msgspec.Struct, frozen=True):
 
 
 class Matching(msgspec.Struct, frozen=True):
-    """A pydantic annotation for a string that must match the regular expression ``pattern`` in full."""
+    """A pydantic annotation for a string that must match the regular expression ``pattern`` in full.
+
+    The pattern also goes into the CRD, so it must be valid in Go too, which has no lookarounds or backreferences.
+    """
 
     pattern: str
     noun: str
