@@ -45,13 +45,16 @@ class BatchWindow:
         return closing_time is None or now >= closing_time
 
     def closes_at(self) -> datetime | None:
-        """Return when the window closes if no new key arrives, or None if it is not open."""
+        """Return when the window closes if no new key arrives, or None if there is no window.
+
+        The time may be in the past: a closed window is kept until ``decided`` is called, or no key is left.
+        """
         if self._opened_at is None or self._last_arrival_at is None:
             return None
         return min(self._last_arrival_at + self.idle, self._opened_at + self.longest)
 
     def decided(self) -> None:
-        """Close the window after a provisioning decision. Pods that stay pending do not open it again."""
+        """Discard the window after a provisioning decision. Pods that stay pending do not open a new one."""
         self._reset()
 
     def _reset(self) -> None:

@@ -36,6 +36,7 @@ class PodMetricsCache:
         self.used: dict[PodKey, int] = {}
         """The bytes that each pod uses. Empty if the last reading failed; decisions then use the known peaks."""
         self.evicted: deque[Pod] = deque(maxlen=_MAX_EVICTED_PODS)
+        """The pods that kubelets have evicted, oldest first. The pod watch's thread appends to it."""
 
     def refresh(self) -> None:
         """Read the metrics API again. An error is stored in ``error``, not raised."""

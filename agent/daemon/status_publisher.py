@@ -56,6 +56,7 @@ class StatusPublisher:
         self._get_latest_cycle = latest
         self._monotonic = monotonic
         self._compared_at = _NEVER
+        """When the ConfigMap was last checked against this daemon's status. All three times are monotonic."""
         self._written_at = _NEVER
         self._paused_until = _NEVER
         self._last_error = ""
@@ -103,6 +104,7 @@ class StatusPublisher:
         assert desired is not None
         if stored is not None:
             stored = stored.at(desired.fleet.at)  # a newer timestamp alone is not a change
+        # ``stable_part`` leaves out the details that may change in every cycle.
         has_significant_change = stored is None or stored.stable_part != desired.stable_part
         if has_significant_change or (stored != desired and started_at - self._written_at >= DETAILS_SECONDS):
             write_status(self._api, self._namespace, text)

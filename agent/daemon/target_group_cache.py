@@ -114,7 +114,7 @@ class TargetGroupCache:
             return _Reading(now, self._api.targets(arn))
         except AwsError as error:
             is_deleted = isinstance(error, Gone)
-            # During a short outage, keep using the last successful reading.
+            # During a short outage, keep using the last successful reading. A failed reading has ``fault`` set.
             if last is not None and not last.group.fault and not is_deleted and now - last.read_at < _MAX_READING_AGE:
                 return last
             return _Reading(now, TargetGroup(fault=str(error), is_gone=is_deleted))

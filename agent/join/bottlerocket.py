@@ -73,7 +73,7 @@ def render_settings(
         facts: What the instance needs to join the cluster. It must include the CA.
         user_settings: The parsed TOML of the EC2NodeClass's ``userData``.
         script: The script that the bootstrap container runs.
-        node_name: instance-id or private-dns. The latter needs ec2:DescribeInstances in the instance's role.
+        node_name: How nodes are named: instance-id, or private-dns, for which the role needs ec2:DescribeInstances.
         proxies: The proxy environment variables, in lower case. If not empty, they include ``no_proxy``.
         mirrors: Mirror URLs, by image registry.
 

@@ -112,7 +112,7 @@ def read_ecr_usage(api: KubeApi) -> Condition | None:
 
 
 def with_ecr_usage(facts: JoinFacts, used: Condition | None) -> JoinFacts:
-    """Return the facts with ``uses_ecr`` set, unless ``used``, the result of ``find_ecr_usage``, is None."""
+    """Return the facts with ``uses_ecr`` set if ``find_ecr_usage`` has found a use. ``used`` is its result."""
     return facts if used is None else msgspec.structs.replace(facts, uses_ecr=True)
 
 

@@ -5,7 +5,8 @@ script does that work once, on an instance from which an AMI is then created. ``
 daemon, which launches such an instance, the *builder*, by itself. ``render_manual_bake_script`` is for
 `joinery ami bake`, which prints the script for a user to run.
 
-The script contains no secrets, and nothing that says where the cluster is.
+The script contains no secrets, and nothing that says where the cluster is. The daemon hashes the builder's script to
+tell whether an image is current, so any change to the rendered text makes every cluster bake again.
 """
 
 import re
@@ -142,6 +143,7 @@ def full_image_name(image: str) -> str:
 
 
 def _render(family: str, facts: JoinFacts, options: RenderOptions, values: dict[str, object]) -> str:
+    """Render bake.sh.j2. ``values`` are the caller's template variables, which override the shared ones."""
     if family not in _PACKAGE_MANAGERS:
         known = ", ".join(sorted(_PACKAGE_MANAGERS))
         raise UserDataRenderError(

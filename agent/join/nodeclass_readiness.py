@@ -35,7 +35,7 @@ _PLACEHOLDER_FACTS: Final = JoinFacts(
     pod_subnet="10.244.0.0/16",
     cluster_uid=_NOISE[32:50].hex(),
 )
-"""The made-up cluster. userData is limited in size after compression, so its values are realistic and random."""
+"""The made-up cluster. userData's size counts after compression, so the values compress as badly as real ones."""
 
 
 def find_nodeclass_errors(documents: Iterable[YamlDocument], *, attested: bool = False) -> Iterator[ManifestError]:

@@ -74,7 +74,7 @@ class HostJoinState(msgspec.Struct, frozen=True):
 def inspect_host(machine: SshConnection) -> HostJoinState:
     """Read a host's name and join state over SSH, without changing anything. Raises ``SshError``."""
     result = machine.as_root("sh", "-c", _INSPECT_SCRIPT)
-    values = {}
+    values: dict[str, str] = {}
     for line in result.output.splitlines():
         if line.startswith("joinery: "):
             key, _, value = line.removeprefix("joinery: ").partition(" ")
@@ -149,7 +149,7 @@ def run_join_script(
 def _failure_line(output: str) -> str:
     """Return the line in which the join script reports its failure, or else the end of its output."""
     for line in reversed(output.splitlines()):
-        if "phase=failed" in line:
+        if "phase=failed" in line:  # printed by userdata_templates/parts/begin.sh.j2
             return line
     return output.strip()[-300:]
 
