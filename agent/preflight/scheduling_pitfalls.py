@@ -44,7 +44,8 @@ def check_manifest_notes(context: CheckContext) -> Iterator[Finding]:
     for kind, manifests in (("NodePool", context.pools), ("EC2NodeClass", context.classes)):
         for manifest in manifests:
             for note in manifest.notes:
-                if "HopLimit" not in note:  # ``node_security.check_hop_limits`` covers that
+                # ``node_security.check_hop_limits`` covers this note. Its wording is in ``ineffective_fields``.
+                if "HopLimit" not in note:
                     yield NoteFinding("manifests", "ok", f"{kind} {manifest.meta.name}: {note}")
 
 
@@ -138,6 +139,7 @@ def check_labels_meant_as_annotations(context: CheckContext) -> Iterator[Finding
     """
     has_warned = False
     for kind, path in (("pod", api_paths.pods()), ("node", api_paths.nodes())):
+        # These are the annotations that protect against disruption, each with the value that turns it on.
         for key, value in sorted((POD_PROTECTIONS | NODE_PROTECTIONS).items()):
             labeled = [manifest["metadata"] for manifest in context.list_objects(path, f"{key}={value}")]
             unprotected = [metadata for metadata in labeled if key not in (metadata.get("annotations") or {})]

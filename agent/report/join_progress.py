@@ -22,6 +22,7 @@ _BOOTSTRAP_TOKEN = re.compile(r"\b[a-z0-9]{6}\.[a-z0-9]{16}\b")
 _PHASE_LINE = re.compile(r"joinery: phase=(\S+)(?: at=(\S*) status=(\d+) reason=(.*))?")
 """The groups are the phase and, if that is "failed", the phase that failed, the exit status and the reason."""
 _WAIT_MESSAGE = re.compile(r"joinery: (waiting for .*|no .* within .*|kubeadm join failed and is tried again)")
+"""This and ``_TOKEN_ERROR`` depend on the wording of the scripts in userdata_templates/."""
 _TOKEN_ERROR = re.compile(r"ssm:GetParameter|AccessDenied|ParameterNotFound|holds no bootstrap token|Parameter Store")
 """Matches a wait message which shows that the bootstrap token cannot be read from Parameter Store."""
 _ESCAPE_CODE = re.compile(r"\x1b(?:\[[0-9;?]*[A-Za-z]|M)")
@@ -53,7 +54,7 @@ PHASE_DESCRIPTIONS: Final = {
     "join": "kubeadm join is running; it may be waiting for its certificate to be approved",
     "joined": "it has joined; if the node is not Ready, check the pod network and the kubelet",
 }
-"""What the instance is doing in each phase of the script."""
+"""What the instance is doing in each phase. The keys are the names in ``phase NAME`` in userdata_templates/."""
 
 
 class JoinProgress(msgspec.Struct, frozen=True):
@@ -112,7 +113,7 @@ def _progress_at_phase(
     if failed:
         phase = failed_phase
         last_lines = tuple(lines[: phase_index + 1][-MAX_CONSOLE_LINES:])
-        wait_message = _last_wait_message(lines)
+        wait_message = _last_wait_message(lines)  # the wait that has failed comes before the line of the failure
     else:
         last_lines = tuple(lines[-MAX_CONSOLE_LINES:])
         wait_message = _last_wait_message(lines[phase_index:])  # the waits of earlier phases are over

@@ -48,7 +48,7 @@ def closing_annotations(pool: NodePool, user_zone: str, now: datetime) -> dict[s
     ``user_zone`` is "" if it is not known. ``now`` decides whether daylight saving time applies in a conversion to UTC.
     """
     monday = now - timedelta(days=now.weekday())
-    closes_at = monday.replace(hour=_CLOSING_HOUR, minute=0)
+    closes_at = monday.replace(hour=_CLOSING_HOUR, minute=0)  # a wall-clock time: ``_schedules`` ignores its zone
     if names.TIME_ZONE in pool.meta.annotations or not user_zone:
         return {names.CLOSED_WINDOWS: _schedules(closes_at)}
     if not has_utc_schedules(pool):
@@ -68,7 +68,8 @@ def has_utc_schedules(pool: NodePool) -> bool:
 def _schedules(closes_at: datetime) -> str:
     """Return the value of joinery.sh/closed: 12 hours on each of four weeknights, and 60 hours over the weekend.
 
-    ``closes_at`` is the closing time on Monday evening. After a conversion to UTC, it may fall on a Tuesday.
+    ``closes_at`` is the closing time on Monday evening. After a conversion to UTC, it may fall on a Tuesday: 20:00 in
+    Los Angeles in winter gives "0 4 * * tue-fri" and "0 4 * * sat".
     """
     is_monday = closes_at.weekday() == 0
     weeknights = "mon-thu" if is_monday else "tue-fri"

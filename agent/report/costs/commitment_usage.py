@@ -85,6 +85,7 @@ def _highest_discount_first(
 ) -> list[tuple[RunningInstance, int]]:
     """Return the instances that a Savings Plan covers, each with its rate, in the order in which the plan pays."""
 
+    # The highest ratio of list price to rate is the highest discount. Among equals, the lowest rate is first.
     def order(instance_and_rate: tuple[RunningInstance, int]) -> tuple[float, int]:
         instance, rate = instance_and_rate
         return -instance.price_nano_usd / rate, rate
@@ -130,13 +131,16 @@ def _reservations_needed(reserved: ReservedInstances, instance: RunningInstance)
         and (reserved.platform, reserved.tenancy) == (LINUX, "default")
         and not _FAMILIES_WITHOUT_SIZE_FLEXIBILITY.match(reserved_family)
     )
-    if not is_size_flexible or reserved_family != running_family or not _nano_units(reserved_size):
+    if not is_size_flexible or reserved_family != running_family or not _size_in_nanos(reserved_size):
         return Fraction(0)
-    return Fraction(_nano_units(running_size), _nano_units(reserved_size))
+    return Fraction(_size_in_nanos(running_size), _size_in_nanos(reserved_size))
 
 
-def _nano_units(size: str) -> int:
-    """Return how many nano instances a size counts as, or 0 for bare metal, where that depends on the family."""
+def _size_in_nanos(size: str) -> int:
+    """Return how many instances of the size nano a size counts as (large: 16), or 0 for bare metal.
+
+    The size of a bare metal instance depends on its family.
+    """
     if multiple := re.fullmatch(r"([0-9]+)xlarge", size):
-        return int(multiple[1]) * _nano_units("xlarge")
+        return int(multiple[1]) * _size_in_nanos("xlarge")
     return 1 << _SMALL_SIZES.index(size) if size in _SMALL_SIZES else 0

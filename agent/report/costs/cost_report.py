@@ -118,7 +118,10 @@ class CostReport(msgspec.Struct, frozen=True, dict=True):
         return {}
 
     def effect(self, step: SavingStep) -> InvoiceEffect:
-        """Return what a step does to the invoice. It must be ``advice.first`` or one of ``advice.further``."""
+        """Return what a step does to the invoice.
+
+        The result is cached by the step's name, so ``step`` must be ``advice.first`` or one of ``advice.further``.
+        """
         if step.name not in self._effect_by_step:
             self._effect_by_step[step.name] = effect_of_step(self.snapshot, self.fleet, self.account, step)
         return self._effect_by_step[step.name]
@@ -140,7 +143,7 @@ class CostReport(msgspec.Struct, frozen=True, dict=True):
         effect = self.effect(step)
         if effect.has_commitments:
             return effect.saving >= DOLLAR_A_MONTH
-        return bool(step.removal.nodes)
+        return bool(step.removal.nodes)  # ``find_removable_workers`` returns nodes only if their removal saves money
 
     @property
     def postponed(self) -> dict[str, InvoiceEffect]:
@@ -159,6 +162,7 @@ class CostReport(msgspec.Struct, frozen=True, dict=True):
         # A step may also keep some workers only because commitments pay for them.
         for step in (self.advice.first, *self.advice.further):
             if self.account is not None and (prepaid_nodes := step.removal.kept_for(KeepCause.PAID_BY_COMMITMENTS)):
+                # Only the days on which the two effects diverge are needed, so the savings are given as 0.
                 removed_nodes = step.removal.nodes
                 without_prepaid = effect_of_change(self.account, FleetChange(removed_nodes, ()), 0)
                 with_prepaid = effect_of_change(self.account, FleetChange((*removed_nodes, *prepaid_nodes), ()), 0)
@@ -190,6 +194,6 @@ class CostReport(msgspec.Struct, frozen=True, dict=True):
     def pods_with_assumed_memory(self) -> list[str]:
         """The pods on fixed workers whose memory is only assumed: they have no request, measurement or stored peak."""
         facts = self.advice.first.edit.facts
-        fixed_workers = {node.name for node in self.workers} & facts.prices.keys()
+        fixed_workers = {node.name for node in self.workers} & facts.prices.keys()  # a key for each fixed node
         pods = (pod for pod in with_used_memory(self.snapshot).pods if pod.node_name in fixed_workers)
         return [pod.key for pod in pods_without_memory_request(pods) if pod.key not in facts.measured.pods]

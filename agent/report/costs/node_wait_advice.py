@@ -26,7 +26,7 @@ def describe_node_wait(fleet: StatusDocument) -> str:
         return f"{_WAIT_FOR_NODE} Node startup here has taken {format_duration(median_high(seconds))}."
     if fleet.waits is not None and fleet.waits.waited:
         return f"{_WAIT_FOR_NODE} Waits here have averaged {format_duration(fleet.waits.mean_seconds)}."
-    if fleet.saved is not None:
+    if fleet.saved is not None:  # set once Joinery has launched a node
         return ""
     return f"With Joinery, pods that fit nowhere wait an estimated {ESTIMATED_WAIT_SECONDS} seconds for a new node."
 

@@ -124,7 +124,10 @@ def _why_not_allowed(commitment: Commitment, pool: NodePool) -> str:
 
 
 def _allowed_types(pool: NodePool, paid_pool: PaidPool, types: Sequence[InstanceType]) -> list[InstanceType]:
-    """Return the instance types that the prepaid copy of this NodePool could launch."""
+    """Return the instance types that the prepaid copy of this NodePool could launch.
+
+    The requirements must match those that ``_node_pool`` writes into the copy's manifest.
+    """
     inherited = tuple(
         requirement for requirement in pool.requirements if normalize_label_key(requirement.key) != names.CAPACITY_TYPE
     )

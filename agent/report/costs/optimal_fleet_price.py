@@ -53,6 +53,7 @@ def fresh_packing(snapshot: Snapshot, plan: Plan) -> PackingComparison:
     If the fresh packing is cheaper, the result also says what the next consolidation saves, or why there is none.
     """
     fresh_plan = decide(without_launched_nodes(snapshot))
+    # ``price.before`` and ``price.after`` are the price of Joinery's nodes before and after a plan's actions.
     is_cheaper = fresh_plan.price.after < plan.price.before
     consolidation = _plan_next_consolidation(snapshot) if is_cheaper else _NextConsolidation()
 
@@ -89,6 +90,7 @@ def _explain_most_expensive_node(snapshot: Snapshot, plan: Plan) -> str:
     if not snapshot.claims:
         return ""
     cluster = ClusterState.of(snapshot)
+    # The most expensive node that is not being removed, if there is one.
     claim = min(snapshot.claims, key=lambda claim: (claim.is_being_removed, -price_of(cluster, claim), claim.name))
     explanation = explain_node(snapshot, plan, claim.name)
     if explanation is None:

@@ -30,7 +30,7 @@ class WidenedRequirement(NamedTuple):
     key: str
     old_values: list[str]
     new_values: list[str]
-    """The old values, followed by the added ones."""
+    """The old values, followed by the added ones. ``step_script`` relies on this order."""
 
 
 class PoolChanges(NamedTuple):

@@ -90,7 +90,7 @@ def find_single_replica_cost(snapshot: Snapshot) -> SingleReplicaCost:
             pool_candidates = [candidate for candidate, _ in find_wasteful_nodes(cluster, waste)]
             candidates += pool_candidates
             saving += reported_waste_per_hour(pool_candidates, waste)
-    estimated_pools = {candidate.pool.name for candidate in candidates}
+    estimated_pools = {candidate.pool.name for candidate in candidates}  # the forecasts must not count these again
 
     if not is_large_cluster:
         forecast_candidates, forecast_saving = _forecast_saving(cluster, estimated_pools)
@@ -128,6 +128,7 @@ def _forecast_saving(cluster: ClusterState, excluded_pools: Collection[str]) -> 
     # Both forecasts consolidate, even if Joinery is paused at the moment.
     unpaused = replace(snapshot.configmap, paused=False)
     baseline = replace(snapshot, configmap=unpaused, provision=True, disrupt=True, consolidate=True, consolidated=None)
+    # Downtime is allowed on the pool, and the loss of data on each pod.
     pools = tuple(pool if pool.name in excluded_pools else with_downtime_allowed(pool) for pool in snapshot.pools)
     pods = tuple(_with_hand_over_allowed(pod) if pod.key in pods_with_data else pod for pod in snapshot.pods)
     with_blockers = run_forecast(baseline, horizon=_FORECAST_HORIZON)
@@ -146,8 +147,8 @@ def _with_hand_over_allowed(pod: Pod) -> Pod:
     return replace(pod, meta=replace(pod.meta, annotations=pod.meta.annotations | {names.HAND_OVER: "true"}))
 
 
-def _disrupted_nodes(future: Forecast) -> set[str]:
-    actions = (event.action for event in future.events)
+def _disrupted_nodes(forecast: Forecast) -> set[str]:
+    actions = (event.action for event in forecast.events)
     return {action.node.name for action in actions if isinstance(action, DisruptNode) and action.node is not None}
 
 
@@ -156,24 +157,24 @@ def _describe_node(cluster: ClusterState, candidate: Candidate) -> SingleReplica
     return SingleReplicaNode(candidate.node.name, candidate.pool.name, candidate.price, tuple(pod_keys))
 
 
-def format_paragraph(kept: SingleReplicaCost, *, is_verbose: bool = False) -> list[str]:
+def format_paragraph(cost: SingleReplicaCost, *, is_verbose: bool = False) -> list[str]:
     """Return a paragraph with the nodes' cost and waste, and advice for their workloads. Empty if there is no node."""
-    if not kept.nodes:
+    if not cost.nodes:
         return []
-    price = format_monthly(nano_usd_to_dollars(kept.price))
-    waste = format_monthly(nano_usd_to_dollars(kept.saving))
-    wasted = f"about {waste} is wasted on average" if kept.is_estimate else f"{waste} is wasted"
-    nodes = pluralize(len(kept.nodes), "node")
+    price = format_monthly(nano_usd_to_dollars(cost.price))
+    waste = format_monthly(nano_usd_to_dollars(cost.saving))
+    wasted = f"about {waste} is wasted on average" if cost.is_estimate else f"{waste} is wasted"
+    nodes = pluralize(len(cost.nodes), "node")
     paragraph = [f"Pods block consolidation of {nodes} costing {price} a month; {wasted}."]
 
-    workloads = kept.blocking_workloads
+    workloads = cost.blocking_workloads
     paragraph += [f"  {advice}" for advice in workloads.describe(names_all=is_verbose)]
     if workloads.downtime_pools:
         paragraph.append(f"As a last resort, {ACCEPT_DOWNTIME}: {workloads.downtime_command}")
 
     if is_verbose or not workloads.by_cause:
         paragraph.append("Blocked nodes:")
-        paragraph += [_node_line(blocked) for blocked in kept.nodes]
+        paragraph += [_node_line(blocked) for blocked in cost.nodes]
     return paragraph
 
 
@@ -184,7 +185,7 @@ def _node_line(blocked: SingleReplicaNode) -> str:
     return f"  {blocked.node} ({format_monthly(nano_usd_to_dollars(blocked.price_nano_usd))} a month): {details}"
 
 
-def document(kept: SingleReplicaCost) -> Json:
+def document(cost: SingleReplicaCost) -> Json:
     """Return the field that this report adds to the JSON of `joinery cost`."""
     nodes = [
         {
@@ -193,13 +194,13 @@ def document(kept: SingleReplicaCost) -> Json:
             "perHour": nano_usd_to_dollars(blocked.price_nano_usd),
             "pods": blocked.pods,
         }
-        for blocked in kept.nodes
+        for blocked in cost.nodes
     ]
     return {
         "keptByOnlyReplicas": {
             "nodes": nodes,
-            "savingPerHour": nano_usd_to_dollars(kept.saving),
-            "isEstimate": kept.is_estimate,
-            "workloadsByCause": {cause.code: keys for cause, keys in kept.blocking_workloads.by_cause.items()},
+            "savingPerHour": nano_usd_to_dollars(cost.saving),
+            "isEstimate": cost.is_estimate,
+            "workloadsByCause": {cause.code: keys for cause, keys in cost.blocking_workloads.by_cause.items()},
         }
     }

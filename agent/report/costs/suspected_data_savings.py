@@ -55,7 +55,7 @@ class SuspectedData(msgspec.Struct, frozen=True):
     commands: Sequence[Command]
     """The command that marks each workload as disposable, in the same order."""
     by_node: Sequence[DisposableCommands]
-    """The same commands, grouped by node. Those for other fixed workers that only suspected data blocks follow."""
+    """The same commands, grouped by node, followed by the optional groups (see ``DisposableCommands.is_needed``)."""
 
 
 class _CommandGroup(NamedTuple):
@@ -95,7 +95,10 @@ def find_blocking_data(edit: EditedCluster, unblocked: EditedCluster, nodes: Col
     affected_names = {pod.node_name for pod in suspected_pods} & edit.facts.prices.keys()
     blocked_only_by_data = _removal_candidates(unblocked, affected_names)
 
-    # The keys are the objects that would be annotated. Only those that the saving depends on get a sign.
+    # An owner is the object that would be annotated as disposable. It is one of three kinds:
+    # * needed, if its pod is on a removed node or is restarted by an edit: it gets a sign and a command;
+    # * optional, if its pod is on another worker that only suspected data blocks: it gets only a command;
+    # * irrelevant: it gets neither.
     sign_by_owner = {}
     command_by_owner = {}
     nodes_by_owner: dict[object, set[str]] = defaultdict(set)

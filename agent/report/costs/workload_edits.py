@@ -84,6 +84,7 @@ class _Edit(NamedTuple):
 
     patch: Manifest
     undo_patch: Manifest
+    """A value of None in it removes that field."""
     location: str
     """A phrase that says where ``yaml`` belongs."""
     yaml: str
@@ -165,8 +166,8 @@ def _probe_lines(
 ) -> list[str]:
     """Return the command that adds a readiness probe to a workload, or a comment that says why there is none."""
     workload = assessment.workload
-    pod = assessment.pods[0]
-    # A pod may have injected containers, which a patch of the template must not name.
+    pod = assessment.pods[0]  # the workload has a single replica
+    # Take the containers from the template, because the pod may have injected ones, which a patch must not name.
     containers = _field(deployment, "spec.template.spec.containers")
     if any(container.get("readinessProbe") for container in containers):
         return _comment(f"{workload.key} already has a probe in its template, but it is not rolled out yet.")
