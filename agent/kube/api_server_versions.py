@@ -82,7 +82,7 @@ def parse_minor_version(version: str) -> int:
 
 def _version_sort_key(version: str) -> tuple[tuple[int, ...], str]:
     """Sort by (major, minor, patch), and then by the text. A version that cannot be parsed sorts first."""
-    match = _VERSION_TAG.match(f":{version}")
+    match = _VERSION_TAG.match(f":{version}")  # the pattern expects the colon of an image tag
     if match is None:
         return (), version
     _, major, minor, patch = match.groups()

@@ -38,7 +38,7 @@ class LeaseLock:
     """A leader-election lock on a Kubernetes Lease. Only ``held`` may be called from several threads at once."""
 
     clock: Clock = Clock()
-    """Only tests replace it, before first use."""
+    """A caller may replace it before first use, as the daemon does with its runtime's clock."""
 
     def __init__(self, api: KubeApi, namespace: str, name: str, identity: str, *, duration_seconds: int = 15) -> None:
         self._api = api
@@ -142,7 +142,7 @@ class LeaseLock:
 
     def _renew(self) -> bool:
         """Renew the Lease and return True, or return False if it is no longer ours."""
-        assert self._last_spec is not None
+        assert self._last_spec is not None  # set by the write that made us the holder
         try:
             return self._write_as_holder(transitions=self._last_spec.lease_transitions or 0)
         except Conflict:
@@ -196,6 +196,7 @@ class LeaseLock:
         is_new_holder = spec.get("holderIdentity") != self._identity
         if is_new_holder:
             spec["acquireTime"] = now
+        # A new holder first clears the request of its predecessor, in which it may be the volunteer itself.
         if self.wants_successor and not is_new_holder:
             # Do not overwrite a volunteer's identity.
             self._mutable_annotations().setdefault(NEXT_LEADER, SUCCESSOR_WANTED)

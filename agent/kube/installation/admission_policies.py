@@ -83,6 +83,7 @@ def _owner_rule() -> str:
     """Return CEL that lets a pod's owner change only from a ReplicaSet to the pod's own Deployment."""
     owners = "object.metadata.?ownerReferences.orValue([])"
     old_owners = "oldObject.metadata.?ownerReferences.orValue([])"
+    # The Deployment is an owner, but not the controller. Its name must be the start of the pod's generateName.
     is_own_deployment = (
         f"o.kind == 'Deployment' && !o.?controller.orValue(false) && {_GENERATE_NAME}.startsWith(o.name + '-')"
     )
@@ -96,6 +97,7 @@ def _hash_label_rule() -> str:
     """Return CEL that lets the pod-template-hash label be removed, kept, or restored to its original value."""
     new_hash = f"object.metadata.?labels['{_HASH_LABEL}'].orValue('')"
     old_hash = f"oldObject.metadata.?labels['{_HASH_LABEL}'].orValue('')"
+    # A pod without the label still has the original hash at the end of its generateName.
     return f"{new_hash} in ['', {old_hash}] || {_GENERATE_NAME}.endsWith('-' + {new_hash} + '-')"
 
 

@@ -44,10 +44,7 @@ class RecordedSettings(NamedTuple):
 
     settings: Settings
     withheld: frozenset[str]
-    """The names of the ``HOST_LOCAL_SETTINGS`` settings that are set on the daemon's host.
-
-    ``settings`` has their defaults.
-    """
+    """Those of ``HOST_LOCAL_SETTINGS`` that are set on the daemon's host. ``settings`` has their defaults instead."""
     digest: str
     """The ``digest`` of the settings that were recorded."""
 
@@ -97,7 +94,8 @@ def _hash_text(text: str) -> str:
 def _encode(settings: Settings) -> str:
     """Return the explicitly set settings as JSON.
 
-    The ``HOST_LOCAL_SETTINGS`` ones are listed, but with null as their value.
+    Those in ``HOST_LOCAL_SETTINGS`` are listed, but with null as their value. Empty lists are left out, so a setting
+    whose default is a non-empty list would be read back wrongly.
     """
     values = settings.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
     # At its first start, the service adds kube-scheduler's default spread constraints to the settings. In most clusters

@@ -7,6 +7,7 @@ class PathWithContext(str):
     """A kubeconfig's path, with the context to use instead of its current one.
 
     They are one value, so that no function can pass on the path, forget the context, and reach another cluster.
+    Any string operation, or a conversion to ``Path``, loses the context, so pass the value on unchanged.
     """
 
     __slots__ = ("context",)
