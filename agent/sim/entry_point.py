@@ -170,7 +170,7 @@ def _write_wrapper_scripts(sandbox: Sandbox) -> Path:
     # This runs the installation that started the sandbox, even if another one is on the user's PATH.
     joinery_script = f'exec {shlex.join(JOINERY_COMMAND)} "$@"'
     # Version 1 of the AWS command line may ignore AWS_ENDPOINT_URL and call the real AWS, so pass the option too.
-    # The first line takes this directory off PATH, or the script would call itself.
+    # The first line takes this directory, and all before it, off PATH, or the script would call itself.
     aws_script = (
         f'PATH="${{PATH##*{bin_directory}:}}"\n'
         f"command -v aws >/dev/null || {{ echo {shlex.quote(_AWS_CLI_MISSING)} >&2; exit 127; }}\n"

@@ -175,7 +175,7 @@ def _reference(spec: CapacityBufferSpec, namespace: str) -> BufferReference:
     assert spec.scalable_ref is not None, "a rule of the model"
     kind = spec.scalable_ref.kind
     group = spec.scalable_ref.api_group
-    if group in {"", "core"} and kind in BUILT_IN_API_GROUPS:
+    if group in {"", "core"} and kind in BUILT_IN_API_GROUPS:  # a built-in kind's group may be left out
         group = BUILT_IN_API_GROUPS[kind]
     elif not _API_GROUP_PATTERN.fullmatch(group):
         message = f"spec.scalableRef.apiGroup must be the API group of {kind}, such as argoproj.io"
@@ -207,7 +207,7 @@ def _buffer_replicas(spec: CapacityBufferSpec, pod: Pod, workload_replicas: int)
 
     The buffer can ask for a fixed number or for a percentage of the workload's replicas, and the larger one counts.
     ``spec.limits`` caps the result. A buffer with only limits gets as many pods as they allow. A buffer with none of
-    these gets 0.
+    these gets 0. For example, 5 replicas of a pod with 2 CPUs and a limit of 7 CPUs give 3.
     """
     requested_counts = []
     if spec.replicas is not None:

@@ -138,7 +138,10 @@ class Kubelet:
             return  # the pod was deleted meanwhile
 
     def _allocate_pod_ip(self) -> str:
-        """Return the next address in the node's own /24 of the pod network. Addresses repeat after 250 pods."""
+        """Return the next address in the node's /24 of the pod network, such as 10.244.17.4 on the node x.x.x.17.
+
+        Addresses repeat after 250 pods, and between nodes whose own addresses end in the same number.
+        """
         self._pod_ip_counter += 1
         node_octet = self._instance.private_ip.split(".")[-1]
         return f"{POD_NETWORK_PREFIX}.{node_octet}.{self._pod_ip_counter % 250 + 2}"

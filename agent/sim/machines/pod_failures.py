@@ -57,9 +57,9 @@ def is_probe_dropped(pod: Manifest, instance: ListedInstance, environment: Machi
     target_pods = (other for other in all_pods if other.get("status", {}).get("podIP") == match.group())
     host_ips = {target["status"].get("hostIP") for target in target_pods} | {instance.private_ip}
     hosts = [host for host in environment.ec2.listed() if host.alive and host.private_ip in host_ips]
-    leaves_instance = len(hosts) > 1
-    stays_in_subnet = len({host.subnet for host in hosts}) == 1
-    return leaves_instance and stays_in_subnet and any(host.source_dest_check for host in hosts)
+    is_between_instances = len(hosts) > 1
+    is_within_one_subnet = len({host.subnet for host in hosts}) == 1
+    return is_between_instances and is_within_one_subnet and any(host.source_dest_check for host in hosts)
 
 
 def _uses_calico_cross_subnet(pods: Iterable[Manifest]) -> bool:

@@ -74,15 +74,15 @@ def parse_boot_script(instance: ListedInstance) -> BootScript:
     text = extract_boot_script(instance.user_data)
     phases = _PHASE_LINE.findall(text)
     # Both of these phases read the token. A script that proves its identity has "certificate" before "token".
-    first_join_step = next((phase for phase in phases if phase in {"certificate", "token"}), None)
-    preparation_phases = phases if first_join_step is None else phases[: phases.index(first_join_step)]
+    first_join_phase = next((phase for phase in phases if phase in {"certificate", "token"}), None)
+    preparation_phases = phases if first_join_phase is None else phases[: phases.index(first_join_phase)]
     labels = _parse_labels(text)
     return BootScript(
         facts=extract_join_facts(text),
         node_name=_node_name(text, instance),
         before_token=tuple(preparation_phases),
         retries_join="user-script" not in phases,
-        proves_identity=first_join_step == "certificate",
+        proves_identity=first_join_phase == "certificate",
         taints=_parse_taints(text),
         labels={key: value for key, value in labels.items() if not value.startswith("$")},
         runtime_label_keys=frozenset(key for key, value in labels.items() if value.startswith("$")),

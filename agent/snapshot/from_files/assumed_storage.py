@@ -17,7 +17,7 @@ from agent.model.volumes import PersistentVolumeClaim, StorageClass
 _EBS_DRIVER: Final = "ebs.csi.aws.com"
 _ASSUMPTION: Final = "new EBS volumes in the zones of their pods are assumed"
 
-# The two special values of ``PersistentVolumeClaim.storage_class``.
+# The two special values of ``PersistentVolumeClaim.storage_class``: storageClassName is omitted, or it is "".
 _DEFAULT_CLASS: Final = None
 _NO_CLASS: Final = ""
 

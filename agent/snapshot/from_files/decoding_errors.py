@@ -63,7 +63,8 @@ def list_decoding_errors(raw: bytes, decode: Callable[[bytes], object]) -> tuple
     # This writes the stand-ins into ``obj`` itself, so ``translate`` always sees what was decoded last.
     _, all_errors = decode_collecting_errors(obj, decode_again, WireDecodeError, translate)
 
-    # An error without a path may have been caused by the stand-in for another error.
+    # An error without a path may have been caused by the stand-in for another error. So it is reported only if it
+    # came first and no error has a path.
     errors = [error for error in all_errors if error.path]
     if not errors:
         errors = all_errors[:1]

@@ -2,6 +2,9 @@
 
 These are the first two steps of ``conversion``. An invalid document raises no exception: ``DocumentReader`` collects
 all errors and notes, so that the user can fix everything at once.
+
+A document's ``source`` is the name of its file, or ``CLUSTER`` if it was listed from a live cluster. That is unrelated
+to a ``_PodSource``.
 """
 
 import functools
@@ -105,13 +108,18 @@ class DocumentReader:
         already_reported: frozenset[DocumentIdentity],
         scaled: Collection[DocumentIdentity],
     ) -> None:
-        """Read the documents. The workloads in ``scaled`` get the pods that they lack, even if they have some."""
+        """Read the documents.
+
+        A workload normally gets no pods if the documents have any of its pods. Those in ``scaled``, whose replicas the
+        caller has changed, get as many as they lack.
+        """
         self.errors: list[ManifestError] = []
         self.notes: list[ManifestNote] = []
         self.ignored: list[YamlDocument] = []
         self._already_reported = already_reported
         """The documents whose errors validation has reported. They get no second error from their decoder."""
 
+        # ``_store`` puts each object into both, for ``of_type`` and ``of_kind``. Jobs bypass it, and are only by type.
         self._objects_by_type: defaultdict[type, list[Any]] = defaultdict(list)
         self._objects_by_kind: defaultdict[tuple[str, str], list[DecodedObject]] = defaultdict(list)
         self._first_sources: dict[tuple[type[DecodedObject], str, str], str] = {}
@@ -198,21 +206,24 @@ class DocumentReader:
         """Create the pods and PVCs that the workloads in the files would create."""
         existing_pods = self.of_type(Pod)
         selections = [source.workload.selection() for source in self._pod_sources]
-        with_existing_pods: set[Selection] = selections_with_pods(selections, existing_pods) if selections else set()
+        selections_with_existing_pods: set[Selection] = (
+            selections_with_pods(selections, existing_pods) if selections else set()
+        )
 
         # A live cluster's controllers have created their pods already.
         file_sources = [source for source in self._pod_sources if source.document.source != CLUSTER]
+        # Workloads of different kinds may share a name. Their pods then need the kind in their names, to stay unique.
         keys_and_kinds = {(source.key, source.part.kind) for source in file_sources}
-        kinds_per_key = Counter(key for key, _ in keys_and_kinds)
+        kind_counts_by_key = Counter(key for key, _ in keys_and_kinds)
 
         for source in file_sources:
             document = source.document
             workload = source.workload
             is_scaled = identify_document(document) in scaled
-            # An owner, such as a ReplicaSet's Deployment, accounts for the pods.
+            # An owned workload is skipped because its owner, such as a ReplicaSet's Deployment, accounts for the pods.
             if workload.is_being_deleted or workload.is_owned:
                 continue
-            if not is_scaled and workload.selection() in with_existing_pods:
+            if not is_scaled and workload.selection() in selections_with_existing_pods:
                 continue
 
             own_pods = selected_pods(workload.selection(), existing_pods) if is_scaled else []
@@ -224,9 +235,9 @@ class DocumentReader:
 
             if document.kind == "CronJob":
                 if workload.is_from_cluster and not is_scaled:
-                    continue  # the cluster's Jobs show what is running
+                    continue  # it was exported to a file, and the cluster's Jobs show what is running
                 self._add_note(document, "planned as if it ran now")
-            self._generate_missing_pods(source, own_pods, shares_name=kinds_per_key[source.key] > 1)
+            self._generate_missing_pods(source, own_pods, shares_name=kind_counts_by_key[source.key] > 1)
 
     def _generate_missing_pods(self, source: _PodSource, own_pods: Sequence[Pod], *, shares_name: bool) -> None:
         """Store the pods that a workload needs in addition to ``own_pods``, and their PVCs.
@@ -259,7 +270,7 @@ class DocumentReader:
         """Yield the pods of one workload, with Istio's proxy if they get one. Counts the workload for its injectors."""
         injectors: list[str] | None = None
         for pod in pods:
-            if injectors is None:  # the first pod stands for all
+            if injectors is None:  # the first pod stands for all, because they share their labels and annotations
                 namespace = self._namespace_documents.get(pod["metadata"]["namespace"])
                 injectors = injected_sidecars.find_injectors(pod, namespace.obj if namespace is not None else {})
                 self._workloads_per_injector.update(injectors)

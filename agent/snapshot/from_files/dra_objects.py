@@ -83,6 +83,7 @@ def with_group_claims(
     for group in pod_groups:
         namespace = group.meta.namespace
         for entry in group.device_claims:
+            # No real name has a slash, so the made-up one cannot collide with a ResourceClaim in the files.
             claim_name = entry.claim or f"{group.meta.name}/{entry.name}"
             spec = template_specs.get((namespace, entry.template))
             if spec is not None:

@@ -43,6 +43,7 @@ def drop_duplicate_objects(documents: Sequence[YamlDocument]) -> tuple[tuple[Yam
     last_copies: dict[tuple[str, ...], YamlDocument] = {}
     dropped_indexes: set[int] = set()
     notes: list[ManifestNote] = []
+    # Go backward, so that the first copy seen of each object is the one to keep.
     for index, document in reversed(candidates.items()):
         # This check saves time: to learn its namespace, a document may have to be decoded.
         if name_counts[document.kind, document.name] == 1:

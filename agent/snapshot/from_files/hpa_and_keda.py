@@ -103,7 +103,10 @@ def apply_autoscalers(
 
 
 def _read_autoscalers(documents: Sequence[YamlDocument]) -> tuple[dict[_WorkloadKey, _Autoscaler], list[ManifestNote]]:
-    """Return the autoscalers by their target, and a note for each one that is left out because of invalid bounds."""
+    """Return the autoscalers by their target, and a note for each one that is left out because of invalid bounds.
+
+    If several have the same target, the last one wins.
+    """
     autoscalers: dict[_WorkloadKey, _Autoscaler] = {}
     notes: list[ManifestNote] = []
     for document in documents:

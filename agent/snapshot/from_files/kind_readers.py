@@ -131,7 +131,7 @@ def decode_document(document: YamlDocument) -> DecodedObject:
     if document.api_version == DRA_V1BETA1:
         document = msgspec.structs.replace(document, content=dict(convert_to_v1(document.obj)))
 
-    # The fast path: an item of a JSON List is JSON already, and usually names its namespace.
+    # The fast path: an item of a JSON List is JSON already. If it lacks its namespace, it is decoded again below.
     if isinstance(document.content, msgspec.Raw):
         decoded = read(document, document.content)
         if decoded.meta.namespace or not is_namespaced:

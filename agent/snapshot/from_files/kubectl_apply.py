@@ -94,11 +94,12 @@ def simulate_edits(
     deleted = {(kind.lower(), name) for kind, name in removed}
     deleted_pools = {name for kind, name in deleted if kind == "nodepool"}
     deleted_node_ids = _deleted_node_ids(existing, deleted)
-    rollouts = {workload.selection() for workload in _valid_workloads(unapplied_edits.values())}
+    rollout_selections = {workload.selection() for workload in _valid_workloads(unapplied_edits.values())}
 
     results: list[YamlDocument] = []
     notes: list[ManifestNote] = []
     # Reading ``document.obj`` may decode the whole object, so each branch tests something cheap first.
+    # The deletions come first, so an object that is both deleted and edited is created anew from the edit.
     for document in existing:
         if (document.kind.lower(), document.name) in deleted:
             continue
@@ -106,7 +107,7 @@ def simulate_edits(
             # Its owner is gone, so the cluster deletes it too.
             results.append(_marked_as_deleted(document))
             continue
-        if rollouts and document.kind == "Pod" and _is_replaced_by_rollout(document, rollouts):
+        if rollout_selections and document.kind == "Pod" and _is_replaced_by_rollout(document, rollout_selections):
             continue
         if deleted_node_ids and deleted_node_ids & _node_ids(document):
             outcome = _after_node_deletion(document)
@@ -213,11 +214,11 @@ def _valid_workloads(edits: Iterable[YamlDocument]) -> Iterator[WorkloadManifest
                     yield read_workload(encode_json(part.obj))
 
 
-def _is_replaced_by_rollout(pod: YamlDocument, rollouts: Iterable[Selection]) -> bool:
+def _is_replaced_by_rollout(pod: YamlDocument, rollout_selections: Iterable[Selection]) -> bool:
     """Return whether the pod belongs to an applied workload. ``conversion`` then generates new pods in its place."""
     obj = pod.obj
     pod_labels = {_namespace(obj): [_labels(obj)]}
-    return any(selects_any_pod(selection, pod_labels) for selection in rollouts)
+    return any(selects_any_pod(selection, pod_labels) for selection in rollout_selections)
 
 
 # Edited objects
@@ -244,7 +245,10 @@ def _apply_edit(old: dict[str, Any], edit: YamlDocument) -> dict[str, Any]:
 
 
 def _annotations_after_edit(old: dict[str, Any], new: dict[str, Any], drift_hash: _DriftHash) -> dict[str, Any]:
-    """Return the new object's annotations, plus those that Joinery had written on the old object."""
+    """Return the new object's annotations, plus those that Joinery had written on the old object.
+
+    An edit can neither set nor remove Joinery's annotations.
+    """
     joinery_keys = (drift_hash.annotation, drift_hash.version_annotation, names.PROTECTED_MODE)
     old_annotations = _dict_field(_dict_field(old, "metadata"), "annotations")
     new_annotations = _dict_field(new["metadata"], "annotations")

@@ -2,8 +2,8 @@
 
 A plan from files needs a current time, for example to tell how old a node is, and the files may be days old.
 
-An object is either a dict or, as an item of a large JSON List, still undecoded. The latter is searched without decoding
-all of it, for speed. Both ways must find the same timestamps, which
+An object is either a dict or, as an item of a large JSON List, still undecoded. For speed, an undecoded object's status
+is searched as text. Both ways must find the same timestamps, which
 ``test_newest_timestamp_is_the_same_for_an_object_alone_and_in_a_json_list`` checks.
 """
 

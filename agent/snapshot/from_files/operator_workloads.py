@@ -108,12 +108,16 @@ class _LeaderWorkerSet(msgspec.Struct):
     spec: _LeaderWorkerSetSpec
 
     def replica_groups(self) -> list[ReplicaGroup]:
-        """Return the leader and the workers of each group. Raises ``WireDecodeError`` for an invalid number of pods."""
+        """Return two ``ReplicaGroup`` values for each of the set's groups: its leader, and its workers.
+
+        Raises ``WireDecodeError`` for an invalid number of pods.
+        """
         name = self.metadata.name
         templates = self.spec.leader_worker_template
         group_count = 1 if self.spec.replicas is None else self.spec.replicas
         group_size = 1 if templates.size is None else templates.size
         _check_pod_count(group_count, "spec.replicas")
+        # With max(), the size is checked even if there are no groups.
         _check_pod_count(max(1, group_count) * group_size, "spec.leaderWorkerTemplate.size")
         if group_size == 0:
             return []
