@@ -24,7 +24,8 @@ def is_owned_by_other_user(directory: Path) -> bool:
 def symlink_safe_opener(path: str | os.PathLike[str], flags: int) -> int:
     """Open a file and return its descriptor. Pass this function as the ``opener`` of ``open``.
 
-    Raises ``OSError`` if the directory belongs to another user and the path is not a regular file.
+    Raises ``OSError`` if the directory belongs to another user and the path is not a regular file. Only the file
+    itself is checked: symlinks among its parent directories are followed.
     """
     directory = Path(path).parent
     is_untrusted = directory.exists() and is_owned_by_other_user(directory)

@@ -28,6 +28,7 @@ class LimitRange(msgspec.Struct, frozen=True):
 
     meta: Meta
     requests: _Json
+    """The quantities as they were written, by resource."""
 
 
 class RuntimeClass(msgspec.Struct, frozen=True):

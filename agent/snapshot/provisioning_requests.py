@@ -149,9 +149,9 @@ def with_admitted_pods(
 
 
 def as_accepted(request: ProvisioningRequest) -> ProvisioningRequest:
-    """Return a new request with the condition Accepted, which the daemon would give it. Others are unchanged.
+    """Return the request with the condition Accepted if it is for Joinery and has no conditions yet, else unchanged.
 
-    This is for plans that are only shown and not carried out, in which nothing would ever set the condition.
+    Normally the daemon sets the condition. This is for plans that are only shown, in which nothing ever would.
     """
     if request.provisioning_class == _OTHER_AUTOSCALERS_CLASS or request.conditions:
         return request

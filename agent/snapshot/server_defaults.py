@@ -105,7 +105,7 @@ def bind_volume_claims(
     # A claimRef with a UID belongs to one particular PVC of a cluster, and not to a new one of the same name.
     reserved_volumes = {volume.claim: volume.meta.name for volume in volumes if volume.claim and not volume.claim_uid}
     for claim in claims:
-        if claim.phase or claim.volume:
+        if claim.phase or claim.volume:  # only a PVC from a cluster has a phase
             yield claim
         elif volume_name := reserved_volumes.get(f"{claim.meta.namespace}/{claim.meta.name}"):
             yield replace(claim, volume=volume_name)
@@ -125,7 +125,7 @@ def with_priorities(pods: Iterable[Pod], priority_classes: Iterable[PriorityClas
     default_priority = min((priority_class.value for priority_class in classes if priority_class.is_default), default=0)
     for pod in pods:
         priority = priority_by_class.get(pod.priority_class, 0) if pod.priority_class else default_priority
-        if priority and not pod.priority:
+        if priority and not pod.priority:  # a missing priority is decoded as 0
             yield replace(pod, priority=priority)
         else:
             yield pod

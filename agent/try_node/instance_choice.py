@@ -68,6 +68,7 @@ def cheapest_launch(snapshot: Snapshot, pool: NodePool) -> Launch:
     cheapest_index = lowest_bit(within_limits)
     only_cheapest = 1 << cheapest_index
     only_its_zone = Requirements.from_labels({names.ZONE: offerings.by_price[cheapest_index].offering.zone})
+    # The 0 is the launch's number within its plan.
     return LaunchFactory(inputs).build_launch(offerings, only_cheapest, 0, required=only_its_zone)
 
 

@@ -111,6 +111,7 @@ def _choose_peer(test_node: Node, nodes: Iterable[Node], subnets_by_node: Mappin
         return ""
 
     def rank(node: Node) -> tuple[bool, bool, bool, str]:
+        """The lowest rank wins, so False is better in each field."""
         # Prefer the same subnet. There, some pod networks send packets without a tunnel, which no other pair can test.
         is_in_other_subnet = subnets_by_node.get(node.name) != subnets_by_node.get(test_node.name)
         is_launched_by_joinery = not node.is_fixed

@@ -98,6 +98,7 @@ class NodeTrial:
         self._choose_targets = choose_targets
         self._ec2_polled_at = 0.0
         self._leader_seen_at = time.monotonic()
+        """When a poll last succeeded and found a leading daemon. Like ``_ec2_polled_at``, it is a monotonic time."""
         self._launched_at: datetime | None = None
         self._verified_instance_id = ""
         """The instance that EC2 has shown with the NodeClaim's tag. Only this one is safe to advise terminating,
@@ -126,6 +127,7 @@ class NodeTrial:
         while done_count < len(STEPS) and not interrupted():
             poll_failure = self._poll()
             now = time.monotonic()
+            # One poll may complete several steps, and the first gets all the time. A reported step is never undone.
             for step in STEPS[done_count : step_verdicts.count_done_steps(self.observed)]:
                 seconds = now - step_started_at if now > step_started_at else None
                 yield StepOutcome(step, seconds, step_verdicts.success_message(step, self.observed))
@@ -140,9 +142,9 @@ class NodeTrial:
             elif not error_since:
                 error_since = now
             error_persists = error_since is not None and now - error_since > RETRY_SECONDS
-            lost_daemon = poll_failure is not None and now - self._leader_seen_at > TAKEOVER_SECONDS
+            poll_failure_persists = poll_failure is not None and now - self._leader_seen_at > TAKEOVER_SECONDS
             elapsed = now - step_started_at
-            is_hopeless = error_persists or lost_daemon or step_verdicts.has_failed_permanently(self.observed)
+            is_hopeless = error_persists or poll_failure_persists or step_verdicts.has_failed_permanently(self.observed)
             if is_hopeless or elapsed > timeouts[step]:
                 if poll_failure is None and self._poll_one_last_time() > done_count:
                     continue  # the step has succeeded after all
@@ -162,10 +164,10 @@ class NodeTrial:
         started_at = time.monotonic()
         while True:
             has_leader = self._delete_pods_and_claim()
+            # ``has_leader`` also proves that the API server responds. If it has never shown the NodeClaim, the request
+            # to create it has failed after all.
             if has_leader and self.observed.claim is None:
-                return CleanupResult(
-                    "no instance was launched"
-                )  # the API server responds, and has never shown the NodeClaim
+                return CleanupResult("no instance was launched")
 
             waited_seconds = time.monotonic() - started_at
             try:
@@ -228,7 +230,10 @@ class NodeTrial:
         return step_verdicts.count_done_steps(self.observed)
 
     def _read_claim(self) -> bool:
-        """Read the NodeClaim into ``observed``, and return whether it still exists."""
+        """Read the NodeClaim into ``observed``, and return whether it still exists.
+
+        One that is being deleted still exists, although ``observed.claim_gone`` is already set for it.
+        """
         try:
             self.observed.claim = wire.node_claim(self._api.get(api_paths.node_claims(self._draft.name)))
         except NotFound:

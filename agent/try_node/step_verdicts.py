@@ -41,7 +41,10 @@ Step = Literal[
     "pull",  # the node pulls an image that the cluster uses
 ]
 STEPS: Final[tuple[Step, ...]] = get_args(Step)
-"""The steps of a trial, in order."""
+"""The steps of a trial, in order. ``_current_step`` must test them in the same order.
+
+A new step also needs a message in ``success_message``, a branch in ``explain_failure``, and a default timeout.
+"""
 _PROBE_STEPS: Final[tuple[Step, ...]] = ("service", "dns")
 """The steps for which the test pod has a container of the same name; see ``probe_pods.pod_manifest``."""
 _JOIN_PHASES: Final = frozenset({"certificate", "token", "user-script", "join", "joined"})
@@ -95,7 +98,7 @@ class ObservedState(msgspec.Struct):
 
     claim: NodeClaim | None = None
     claim_gone: bool = False
-    """The NodeClaim is being deleted, or has been."""
+    """The NodeClaim is being deleted, or has been. ``claim`` then keeps its last state."""
     instance_end: str = ""
     """How the instance ended by itself, such as "is terminated (Client.InternalError)"; empty while it runs."""
     instance_pending: bool = False
@@ -103,7 +106,7 @@ class ObservedState(msgspec.Struct):
     console: str = ""
     """The instance's console output."""
     console_error: str = ""
-    """Why the console cannot be read."""
+    """Why the console, or the instance's state, could not be read from EC2 at the last attempt."""
     node: Manifest = {}
     pod: Manifest = {}
     """The test pod."""
@@ -513,7 +516,7 @@ def _kubelet_explanation(pod: Manifest) -> str:
 
 
 def _filtered_message(reason: str, message: str) -> str:
-    """Return a waiting container's message, or its reason with what remains if ``safe_waiting_message`` cuts it."""
+    """Return a waiting container's message. If it may hold a secret, return "reason: the safe part" instead."""
     filtered = safe_waiting_message(reason, message)
     is_unchanged = filtered == f"{reason}: {message}"
     return message if is_unchanged else filtered

@@ -115,6 +115,7 @@ class _ListResponse(msgspec.Struct):
 _LIST_DECODER = msgspec.json.Decoder(_ListResponse)
 
 
+# As ``wire.pods``, this function hides the module of the same name. Use ``from agent.wire.pods import`` for that.
 def pods(page: bytes) -> tuple[Pod, ...]:
     """Decode the pods of a list response. Raises ``WireDecodeError`` if one of them is invalid."""
     return tuple(pod(raw) for raw in _LIST_DECODER.decode(page).items or ())

@@ -39,8 +39,6 @@ class PodLabels(msgspec.Struct):
 
 
 class NodeSelectorTerm(msgspec.Struct, gc=False, rename="camel"):
-    """A node selector term."""
-
     match_expressions: tuple[WireRequirement, ...] | None = None
     match_fields: tuple[WireRequirement, ...] | None = None
 
@@ -79,7 +77,8 @@ class NodeSelector(msgspec.Struct, gc=False, rename="camel"):
     def model(self) -> tuple[tuple[Requirement, ...], ...]:
         """Return the requirements of each term.
 
-        Unsupported terms are left out. So are empty terms, because they match no node.
+        Unsupported terms are left out. So are empty terms, because they match no node. An empty result means "any
+        node" in the model, so only ``unsupported_paths`` shows that no usable term was left.
         """
         terms = (term.model() for term in self.node_selector_terms or ())
         return tuple(term for term in terms if term)

@@ -48,8 +48,6 @@ def clamp_grace_seconds(seconds: int | None) -> int | None:
 
 
 class OwnerReference(msgspec.Struct, gc=False, rename="camel"):
-    """An owner reference."""
-
     kind: str | None = None
     uid: str | None = None
     controller: bool | None = None
@@ -114,7 +112,7 @@ class WireCondition(msgspec.Struct, gc=False, rename="camel"):
     observed_generation: int | None = None
 
     def model(self) -> Condition:
-        """Convert the condition to its model."""
+        """Convert the condition to its model. A status other than True or False becomes Unknown."""
         status: Status = "Unknown"
         if self.status == "True":
             status = "True"
@@ -138,7 +136,6 @@ class WireTaint(msgspec.Struct, gc=False):
     value: str | None = None
 
     def model(self) -> Taint:
-        """Convert the taint to its model."""
         return Taint(self.key or "", self.effect or "", self.value or "")
 
 

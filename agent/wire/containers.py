@@ -175,6 +175,7 @@ def last_crash(statuses: Iterable[ContainerStatus]) -> tuple[str, datetime | Non
                 return safe_waiting_message(waiting.reason, waiting.message or status.name or ""), None
             continue
 
+        # A container that is terminated now, with exit code 0, has succeeded in the end.
         has_since_completed = terminated is status.state.terminated and not terminated.exit_code
         if terminated.finished_at is None or has_since_completed:
             continue

@@ -39,7 +39,10 @@ _DATA_IN_SYSTEM_DIRECTORY = re.compile(
     r"/var/lib/docker/volumes/."
     r"|/usr/local/(?!(s?bin|etc|include|lib(32|64|exec)?|cuda[^/]*|nvidia|share/ca-certificates)(/|$))."
 )
-"""The exceptions below those directories: Docker's volumes, and programs that were installed by hand in /usr/local."""
+"""The exceptions below those directories: Docker's volumes, and programs that were installed by hand in /usr/local.
+
+For example, /usr/local/pgsql matches, but neither /usr/local/bin nor /usr/local itself does.
+"""
 _NON_DATA_MOUNT_PATHS: Final = ("/proc", "/run", "/var/run", "/var/lib/ceph/crash", "/var/log/ceph")
 """Paths in a container that hold no data, whatever is mounted there: sockets, lxcfs, and Ceph's logs."""
 _SCRATCH_MOUNT_PATHS: Final = (
@@ -59,7 +62,7 @@ _SCRATCH_MOUNT_PATHS: Final = (
 _DATA_NAME: Final = re.compile(r"data(?!dog)|storage|upload|db\b|^/(bitnami|srv|var/lib)/")
 """Words and paths that suggest data. Datadog is a monitoring agent, so its name does not count."""
 _SCRATCH_NAME: Final = re.compile(r"cache|\b(te?mp|logs?|scratch|sockets?|binaries)\b|/bin(?![^/ ])")
-"""Words that suggest scratch files."""
+"""Words that suggest scratch files. /bin must be a whole path component; ``is_named_as_data`` puts a space after it."""
 _EMPTY_DIR_SCRATCH_NAME: Final = re.compile(rf"{_SCRATCH_NAME.pattern}|sock|\bnginx\b")
 """More words count for an emptyDir than for a hostPath, where an nginx directory may well hold a website."""
 CACHING_IMAGE: Final = re.compile(r"fluxcd/|\b(source|image-reflector)-controller\b|\b(memcached|varnish)\b")
@@ -111,7 +114,7 @@ def _has_scratch_name(path: str) -> bool:
     """
     path = path.lower()
     last_component = f"/{PurePosixPath(path).name}"  # with a slash, which the pattern needs for /bin
-    if re.search(rf"({_SCRATCH_NAME.pattern})s?\d*$", last_component):
+    if re.search(rf"({_SCRATCH_NAME.pattern})s?\d*$", last_component):  # also a plural or a number, as in cache2
         return True
     return path.startswith(("/var/cache/", "/var/log/")) and not _DATA_NAME.search(path)
 

@@ -279,7 +279,7 @@ class _TaintRule(msgspec.Struct):
         # Selecting by class or by CEL ended with Kubernetes 1.34, so such rules are ignored.
         if selector is None or selector.device_class_name or selector.selectors:
             return DeviceTaintRule(meta)
-        device_id = (selector.driver or "", selector.pool or "", selector.device or "")
+        device_id = (selector.driver or "", selector.pool or "", selector.device or "")  # "" matches any
         return DeviceTaintRule(meta, self.spec.taint.model(), device_id)
 
 
@@ -389,6 +389,7 @@ class _ClaimSpec(msgspec.Struct):
         devices = self.devices or _DeviceClaim()
         requests = devices.requests or ()
         # A request with adminAccess needs a device, but does not take it from other pods. So it is listed separately.
+        # Kubernetes allows adminAccess only in ``exactly``, which is then the only alternative.
         ordinary_requests = [request for request in requests if not request.alternatives[0].admin_access]
         alternatives_per_request = []
         for request in ordinary_requests:

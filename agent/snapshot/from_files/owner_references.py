@@ -76,7 +76,11 @@ def deployed_snapshot(base: Snapshot, documents: Sequence[YamlDocument], convert
 
 
 def _workloads_of(document: YamlDocument, needed_owner_uids: Collection[str]) -> dict[str, Workload]:
-    """Return, by UID, the document's workload and, if pods were generated from it, the direct owner of those pods."""
+    """Return, by UID, the document's workload and, if pods were generated from it, the direct owner of those pods.
+
+    For example, the Deployment web gives ``Deployment/shop/web``, and ``ReplicaSet/shop/web`` as its pods' owner.
+    ``needed_owner_uids`` has the made-up UIDs that generated pods refer to.
+    """
     # The decoder for Deployments reads ReplicaSets and StatefulSets too, but sets the wrong kind.
     decoded = watched_kinds.DEPLOYMENTS.decode(encode_json(with_default_namespace(document.obj)))
     uid = decoded.meta.uid or _made_up_uid(document.kind, decoded)
@@ -139,6 +143,7 @@ def _with_local_volumes(snapshot: Snapshot) -> Snapshot:
 
     claims = []
     for claim in snapshot.volume_claims:
+        # This is the shared list, so ``pop`` takes the volume from later PVCs too.
         free_volumes = free_volumes_by_class[claim.storage_class or ""]
         if not claim.volume and free_volumes:
             claims.append(replace(claim, volume=free_volumes.pop()))
