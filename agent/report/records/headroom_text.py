@@ -34,6 +34,7 @@ def format_headroom_annotation(pool: NodePool, added: Headroom) -> str:
 
 
 def _entry_yaml(headroom: Headroom) -> str:
+    """Return one entry of the annotation, such as ``{replicas: 3, requests: {cpu: 1}}``. Users paste it as it is."""
     fields = f"replicas: {headroom.replicas}, requests: {_requests_yaml(headroom)}"
     if headroom.schedule is not None:
         total_minutes = (headroom.duration_seconds or 0) // 60
@@ -118,6 +119,7 @@ def _advice_lines(proposal: HeadroomProposal) -> Iterator[str]:
     """Yield the recommended headroom with the YAML that applies it, or why none is recommended."""
     best = proposal.best
     if best is None:
+        # A trial that avoids enough waiting can only have been rejected for its cost.
         would_help = any(trial.avoided_share >= MIN_AVOIDED_SHARE for trial in proposal.trials)
         objection = "is expensive for" if would_help else "does little for"
         yield f"Headroom {objection} these pods, so none is proposed."

@@ -5,10 +5,12 @@ Kubernetes forgets deleted nodes and pods, but users ask about them later, with 
 between two lines therefore means that this host's daemon was down or could not write.
 
 ``HistoryRecorder`` also keeps in memory what the status page shows: the last day's lines, and hourly totals of the last
-weeks. After a restart, it rebuilds these from the file.
+weeks. After a restart, it rebuilds these from the file. Every few seconds, ``Reporter.record_costs`` calls ``flush``,
+``wait_counter.update`` and ``is_update_due``, and then ``update`` if that is due.
 
 Terms:
 
+* An *entry* is a ``HistoryLine`` in memory. The stored action "bought" means launched.
 * A *fixed* node is one that Joinery did not launch.
 * The *baseline* is the cost of the fixed nodes before Joinery's first launch. Savings are measured against it.
 * *Headroom* is spare capacity that is kept ready for future pods. In a plan, *placeholder* pods stand for it.
@@ -82,6 +84,8 @@ def history_path(settings: Settings) -> Path:
 
 class HistoryLine(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """One line of the history. Old files must stay readable, so new fields need a default.
+
+    The field names are the stored keys. ``object_history._Line`` decodes some of them too, and must agree.
 
     It has the hourly costs that apply from the time ``at``. It also lists the nodes that were launched or removed since
     the previous line.
@@ -170,7 +174,7 @@ class HistoryRecorder:
         self._entries = sorted(last_day, key=lambda entry: entry.at)
         self._down_since = last_day[-1].at if last_day else None
         """When the previous process wrote its last line. None once this process has put that into an entry."""
-        self._command_evictions_until = self._down_since or datetime.min.replace(tzinfo=UTC)
+        self._cli_evictions_until = self._down_since or datetime.min.replace(tzinfo=UTC)
         """The evictions by `joinery replace` up to this time are already recorded."""
 
     def _load(self, path: Path, now: datetime | None) -> deque[HistoryLine]:
@@ -183,6 +187,7 @@ class HistoryRecorder:
                     continue
                 self._track_running_nodes(entry.changes)
                 is_in_future = now is not None and entry.at > now + MAX_LINE_GAP
+                # As in ``_append``, the time before an entry is counted before that entry can change the baseline.
                 if last_day and not is_in_future:
                     self._add_to_hours(last_day[-1], until=entry.at)
                 self._update_baseline(entry, last_day)
@@ -250,6 +255,7 @@ class HistoryRecorder:
         """
         now = snapshot.now
         has_pod_data = has_pod_records or self.wait_counter.ended.waited
+        # An equal time means that ``update`` has already seen this snapshot.
         if has_pod_data and not self._is_writing_too_often(now) and now != self._updated_at:
             return True
         is_check_due = self._updated_at is None or abs(now - self._updated_at) >= _CHECK_INTERVAL
@@ -260,41 +266,43 @@ class HistoryRecorder:
         recent = self._entries[-_BURST_LINES:]
         return len(recent) == _BURST_LINES and now - recent[0].at < _BURST_LINES * _CHECK_INTERVAL
 
-    def update(self, snapshot: Snapshot, fleet: StatusDocument, journal: CycleLogger) -> tuple[NodeChange, ...]:
+    def update(self, snapshot: Snapshot, status: StatusDocument, cycle_logger: CycleLogger) -> tuple[NodeChange, ...]:
         """Write an entry if one is due, and return the nodes that were launched or removed since the last call.
 
-        ``fleet`` is the status document for the snapshot. ``journal`` knows the reasons for this process's actions.
+        ``status`` is built from the snapshot. ``cycle_logger`` knows the reasons for this process's actions.
         """
         self._fingerprint = _fingerprint(snapshot)
         self._updated_at = snapshot.now
         self._discard_future_entries(snapshot.now)
 
-        causes = CostCauses(snapshot, journal.headroom)
+        causes = CostCauses(snapshot, cycle_logger.headroom)
         node_changes = (
-            *self._record_launches(snapshot, fleet, journal, causes),
-            *self._record_removals(snapshot, journal),
-            *self._record_builders(snapshot, fleet),
+            *self._record_launches(snapshot, status, cycle_logger, causes),
+            *self._record_removals(snapshot, cycle_logger),
+            *self._record_builders(snapshot, status),
         )
-        pod_changes, shortages = journal.pods.take()
-        costs = fleet.money
+        pod_changes, shortages = cycle_logger.pods.take()
+        costs = status.money
         entry = HistoryLine(
             at=snapshot.now,
             shares=costs.shares,
             namespaces=costs.namespaces,
             spot_saves_per_hour=costs.spot_saves_per_hour,
             changes=node_changes,
-            troubles=_problem_titles(fleet),
+            troubles=_problem_titles(status),
             unpriced_nodes=costs.unpriced_nodes,
             down_since=self._down_since,
-            causes=causes.per_hour(fleet.nodes, self.launch_shares_by_claim()),
-            headroom=causes.headroom_per_hour(fleet.nodes),
-            pods=(*self._take_command_evictions(snapshot), *pod_changes),
+            # Needs the launches that were just added to ``_running_nodes``.
+            causes=causes.per_hour(status.nodes, self.launch_shares_by_claim()),
+            headroom=causes.headroom_per_hour(status.nodes),
+            pods=(*self._take_cli_evictions(snapshot), *pod_changes),
             shortages=shortages,
             estimated_nodes=costs.estimated_nodes,
             prices_of=costs.prices_of,
         )
         self._down_since = None
 
+        # The node and pod changes were consumed above. They would be lost if an entry that has any were not written.
         if self._should_write(entry):
             self._append(entry)
         return node_changes
@@ -307,7 +315,7 @@ class HistoryRecorder:
         if entry.at - previous.at >= REPEAT_LINE_AFTER:
             return True
         # A saving is an average between two entries, so the entry with a new baseline is followed by another at once.
-        if self._is_comparable(entry) and self.saved() is None:
+        if self._is_comparable_to_baseline(entry) and self.saved() is None:
             return True
         if entry.changes or entry.pods or entry.shortages or self.wait_counter.ended.waited:
             return True
@@ -327,12 +335,12 @@ class HistoryRecorder:
         entries = sorted([*self._entries, _without_pods(entry)], key=lambda kept: kept.at)
         self._entries = [kept for kept in entries if entry.at - kept.at < DAY]
 
-    def _take_command_evictions(self, snapshot: Snapshot) -> list[PodChange]:
+    def _take_cli_evictions(self, snapshot: Snapshot) -> list[PodChange]:
         """Return the evictions by `joinery replace` that are not recorded yet, and count them as recorded.
 
         While no daemon leads, that command evicts pods itself, and lists them in an annotation of their node.
         """
-        recorded_until = self._command_evictions_until
+        recorded_until = self._cli_evictions_until
         evictions = []
         for node in snapshot.nodes:
             if names.EVICTED_PODS not in node.meta.annotations:
@@ -345,11 +353,11 @@ class HistoryRecorder:
         eviction_times = []
         for eviction in evictions:
             eviction_times += [pod.at for pod in eviction.pods]
-        self._command_evictions_until = max(eviction_times, default=recorded_until)
+        self._cli_evictions_until = max(eviction_times, default=recorded_until)
         return evictions
 
     def _record_launches(
-        self, snapshot: Snapshot, fleet: StatusDocument, journal: CycleLogger, causes: CostCauses
+        self, snapshot: Snapshot, status: StatusDocument, cycle_logger: CycleLogger, causes: CostCauses
     ) -> list[NodeChange]:
         """Add the NodeClaims that have got an instance to the running nodes, and return their launches."""
         new_claims = {
@@ -358,10 +366,10 @@ class HistoryRecorder:
             if claim.provider_id is not None and claim.name not in self._running_nodes
         }
         launches = []
-        for node in fleet.nodes:
+        for node in status.nodes:
             claim = new_claims.get(ClaimName(node.node_claim))
             if claim is not None:
-                launch = _launch_change(snapshot, node, claim, journal, causes)
+                launch = _launch_change(snapshot, node, claim, cycle_logger, causes)
                 self._running_nodes[claim.name] = launch
                 launches.append(launch)
         return launches
@@ -375,7 +383,7 @@ class HistoryRecorder:
             if condition is not None and condition.status == "True":
                 self._disruption_messages[claim.name] = condition.message
 
-    def _record_removals(self, snapshot: Snapshot, journal: CycleLogger) -> list[NodeChange]:
+    def _record_removals(self, snapshot: Snapshot, cycle_logger: CycleLogger) -> list[NodeChange]:
         """Drop the NodeClaims that no longer exist from the running nodes, and return their removals."""
         self._remember_removal_details(snapshot)
         existing_claims = {claim.name for claim in snapshot.claims}
@@ -383,7 +391,7 @@ class HistoryRecorder:
         for claim_name, launch in list(self._running_nodes.items()):
             if claim_name in existing_claims or launch.is_builder:
                 continue
-            own_reason = journal.removal_reason_of(ClaimName(claim_name))
+            own_reason = cycle_logger.removal_reason_of(ClaimName(claim_name))
             condition_message = self._disruption_messages.pop(claim_name, "")
             del self._running_nodes[claim_name]
             removal = msgspec.structs.replace(
@@ -398,11 +406,11 @@ class HistoryRecorder:
             removals.append(removal)
         return removals
 
-    def _record_builders(self, snapshot: Snapshot, fleet: StatusDocument) -> list[NodeChange]:
+    def _record_builders(self, snapshot: Snapshot, status: StatusDocument) -> list[NodeChange]:
         """Update the running nodes with the builders that have appeared or disappeared, and return those changes."""
         if snapshot.instances is None:
             return []  # EC2 cannot be read, so a missing builder may still be running
-        builders = {node.name: node for node in fleet.nodes if node.node_pool == BUILDERS}
+        builders = {node.name: node for node in status.nodes if node.node_pool == BUILDERS}
         changes = []
         for instance_id, builder in builders.items():
             if instance_id not in self._running_nodes:
@@ -429,7 +437,9 @@ class HistoryRecorder:
     def _update_baseline(self, entry: HistoryLine, last_day: Iterable[HistoryLine]) -> None:
         """Adopt the entry's baseline, or compute one at the first entry that has a node launched by Joinery.
 
-        If the history begins after the first launch, the baseline has only the fixed nodes that are left.
+        An entry has a baseline only if it was read from the file. A baseline at another region's prices is replaced
+        once exact prices are known. If the history begins after the first launch, the baseline has only the fixed nodes
+        that are left.
         """
         self.baseline = entry.baseline or self.baseline
         if self.baseline is None:
@@ -441,7 +451,7 @@ class HistoryRecorder:
         if self.baseline.is_estimate and has_exact_prices:
             self.baseline = choose_baseline([entry])
 
-    def _is_comparable(self, entry: HistoryLine) -> bool:
+    def _is_comparable_to_baseline(self, entry: HistoryLine) -> bool:
         """Return whether there is a baseline at the prices of the same region as the entry."""
         return self.baseline is not None and self.baseline.is_estimate == entry.is_estimate
 
@@ -454,7 +464,7 @@ class HistoryRecorder:
         if end <= entry.at or not entry.is_known:
             return
         saving = None
-        if self.baseline is not None and self._is_comparable(entry):
+        if self.baseline is not None and self._is_comparable_to_baseline(entry):
             saving = self.baseline.saves_per_hour(entry.per_hour, entry.unpriced_nodes)
         self.hours = with_cost_added(
             self.hours, entry.at, end, entry.shares, saves_per_hour=saving, lacks_prices=bool(entry.unpriced_nodes)
@@ -466,7 +476,7 @@ class HistoryRecorder:
         if self._entries and self._entries[-1].at > latest_plausible:
             self._entries = [entry for entry in self._entries if entry.at <= latest_plausible]
             self.hours = {hour: totals for hour, totals in self.hours.items() if hour <= now}
-        self._command_evictions_until = min(self._command_evictions_until, now)
+        self._cli_evictions_until = min(self._cli_evictions_until, now)
 
 
 def _without_pods(entry: HistoryLine) -> HistoryLine:
@@ -486,9 +496,9 @@ def _fingerprint(snapshot: Snapshot) -> frozenset[object]:
     return frozenset([*claims, *builder_ids, *node_names])
 
 
-def _problem_titles(fleet: StatusDocument) -> tuple[str, ...]:
+def _problem_titles(status: StatusDocument) -> tuple[str, ...]:
     """Return the distinct titles of the most important problems, in alphabetical order."""
-    titles = list(dict.fromkeys(problem.title or problem.code for problem in problems_needing_attention(fleet)))
+    titles = list(dict.fromkeys(problem.title or problem.code for problem in problems_needing_attention(status)))
     return tuple(sorted(titles[:_MAX_PROBLEM_TITLES]))
 
 
@@ -499,10 +509,10 @@ def _significant_state(entry: HistoryLine) -> tuple[object, ...]:
 
 
 def _launch_change(
-    snapshot: Snapshot, node: FleetNode, claim: NodeClaim, journal: CycleLogger, causes: CostCauses
+    snapshot: Snapshot, node: FleetNode, claim: NodeClaim, cycle_logger: CycleLogger, causes: CostCauses
 ) -> NodeChange:
     """Return the record of a NodeClaim's launch."""
-    launch_cause = journal.launch_cause_of(claim.name)
+    launch_cause = cycle_logger.launch_cause_of(claim.name)
     if launch_cause is not None:
         planned_reason = launch_cause.reason
         placeholders = launch_cause.placeholders
@@ -525,6 +535,7 @@ def _launch_change(
         reason=_launch_reason(snapshot, claim, planned_reason, placeholders),
         pods=tuple(real_pods[:_MAX_PODS_PER_LAUNCH]),
         launched_for=price_shares,
+        # The provider ID is aws:///ZONE/INSTANCE_ID.
         instance=(claim.provider_id or "").rpartition("/")[2],
         is_estimate=bool(snapshot.fallback_price_region),
     )

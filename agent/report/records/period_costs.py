@@ -97,7 +97,7 @@ def sum_period_costs(entries: Sequence[HistoryLine], since: datetime | None, unt
         return None
     recorded_from, _, first_entry = period[0]
     _, recorded_until, _ = period[-1]
-    requested_from = since or recorded_from
+    requested_from = since or recorded_from  # before ``recorded_from`` if the history begins later or with a gap
 
     totals = _Totals()
     for begin, end, entry in period:
@@ -223,13 +223,14 @@ def _largest_changes(period: Sequence[Span], previous_period: Sequence[Span]) ->
     if not period or _total_hours(previous_period) < _total_hours(period) / 2:
         return None
 
-    scale = _total_hours(period) / _total_hours(previous_period)
+    scale = _total_hours(period) / _total_hours(previous_period)  # 24 hours against 12 recorded ones: twice their cost
     costs = _cost_by_cause(period)
     previous_costs = {cause: cost * scale for cause, cost in _cost_by_cause(previous_period).items()}
     min_change = _MIN_CHANGE_FRACTION * sum(costs.values())
 
-    # A cause keeps its own name only if it has clearly changed; otherwise it is grouped with its namespace. One that a
-    # larger cause has pushed out of the lines only seems to have become cheaper, so that much is uncertain.
+    # A cause keeps its own name only if it has clearly changed; otherwise it is grouped with its namespace.
+    # A line names only its largest causes. If a cause drops out of that list, it seems to cost 0 although it still
+    # runs. So a difference must also exceed the most that a cause can have cost without being named.
     uncertainty = max(_max_hidden_cost(period), _max_hidden_cost(previous_period) * scale)
     differences = _absolute_differences(costs, previous_costs)
     named = {cause for cause in prominent_causes(differences) if differences[cause] > min_change + uncertainty}
@@ -249,7 +250,7 @@ def _largest_changes(period: Sequence[Span], previous_period: Sequence[Span]) ->
 
 
 def _comparable_spans(period: Iterable[Span]) -> list[Span]:
-    """Return the spans that have both causes and prices."""
+    """Return the spans that have both prices and causes. Lines of old releases have no causes."""
     return [(begin, end, entry) for begin, end, entry in period if entry.causes is not None and entry.is_known]
 
 

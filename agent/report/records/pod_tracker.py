@@ -6,7 +6,8 @@ It produces two kinds of record for the history:
 * A ``ReplicaShortage`` says for how long the pod's workload then had fewer ready pods than before.
 
 An action is reported only once it has succeeded, and by then its pod may be gone. So every cycle saves the state of
-each pod that is being acted on, or whose node is being drained.
+each pod that is being acted on, or whose node is being drained. In each cycle, ``CycleLogger`` calls ``completed``
+before ``update``, because ``update`` forgets a pod once its action is no longer in progress.
 
 In a *hand-over*, a pod is released from its ReplicaSet and keeps serving until its replacement is ready. It is
 *returned* to the ReplicaSet if the hand-over is canceled. Neither action stops the pod.
@@ -100,10 +101,11 @@ class PodTracker:
 
     _tracked: dict[str, _TrackedPod] = field(default_factory=dict)
     """By the pod's UID."""
-    _reported_uids: set[str] = field(default_factory=set)
-    """The tracked pods whose eviction, deletion or end has been reported."""
+    _stopped_uids: set[str] = field(default_factory=set)
+    """The pods whose eviction, deletion or end has been reported. Each is kept while it exists or is tracked."""
     _open_shortages: dict[WorkloadName, _OpenShortage] = field(default_factory=dict)
     _measured_at: datetime | None = None
+    """The time of the last cycle that was not skipped for lack of work."""
     _unrecorded: deque[PodChange | ReplicaShortage] = field(default_factory=lambda: deque(maxlen=MAX_QUEUED_RECORDS))
 
     def completed(self, action: PodAction) -> PodChange | None:
@@ -111,7 +113,7 @@ class PodTracker:
         tracked = self._tracked.get(action.pod.uid)
         if tracked is None:
             return None
-        if isinstance(action, a.EvictPod) and action.pod.uid in self._reported_uids:
+        if isinstance(action, a.EvictPod) and action.pod.uid in self._stopped_uids:
             return None
         reason = _combined_reason(action, tracked.disruption_reason)
         return self._queue_change(tracked, _RECORDED_ACTIONS[type(action)], reason)
@@ -138,17 +140,18 @@ class PodTracker:
 
         pods_by_uid = {pod.meta.uid: pod for pod in snapshot.pods}
         changes = []
+        # The previous state wins here: it is from before the pod ended, and includes the pods that no longer exist.
         for uid, tracked in (self._tracked | previously_tracked).items():
             if tracked.disruption_reason is None or tracked.pod.is_tied_to_node:
-                continue
+                continue  # not in a drain, or a pod that no drain moves, such as a DaemonSet pod
             # ``completed`` reports the pods that this process acts on.
-            if uid in self._reported_uids or uid in busy_uids or uid in acted_on_uids:
+            if uid in self._stopped_uids or uid in busy_uids or uid in acted_on_uids:
                 continue
             if _has_ended(cluster, tracked, pods_by_uid.get(uid)):
                 ended = tracked._replace(seen_at=snapshot.now)
                 changes.append(self._queue_change(ended, pod_changes.ENDED, tracked.disruption_reason))
 
-        self._reported_uids &= pods_by_uid.keys() | self._tracked.keys()
+        self._stopped_uids &= pods_by_uid.keys() | self._tracked.keys()
         self._measure_shortages(cluster)
         return changes
 
@@ -181,8 +184,8 @@ class PodTracker:
         self._unrecorded.append(change)
 
         stops_pod = action_name not in {pod_changes.HANDED_OVER, pod_changes.RETURNED}
-        if stops_pod and pod.meta.uid not in self._reported_uids:
-            self._reported_uids.add(pod.meta.uid)
+        if stops_pod and pod.meta.uid not in self._stopped_uids:
+            self._stopped_uids.add(pod.meta.uid)
             self._begin_or_extend_shortage(tracked)
         return change
 
@@ -223,7 +226,7 @@ class PodTracker:
                 shortage.seconds += max(0.0, (now - last_measured_at).total_seconds())
                 shortage.last_affected_at = now
 
-            # A workload that its owner has scaled down lacks nothing.
+            # A workload that was scaled down lacks nothing. If its replica count is unknown, its unfinished pods count.
             desired = desired_replicas.get(workload, unfinished_counts[workload])
             shortage.is_short = ready_counts[workload] < min(shortage.ready_before, desired)
 
@@ -297,13 +300,17 @@ def _pods_to_track(
 
 
 def _dead_nodes(cluster: ClusterState) -> dict[str | None, datetime | None]:
-    """Return the nodes that are not Ready or whose instance is not running, each with the time since when, if known."""
+    """Return the nodes that are not Ready or whose instance is not running, each with the time since when, if known.
+
+    No key is None. The type only allows a lookup by ``Pod.node_name``.
+    """
     dead_since: dict[str | None, datetime | None] = {}
     # Joinery learns of a lost instance from EC2 before Kubernetes marks its node NotReady.
     for disruption, node in cluster.disruptions():
         instance = cluster.instance_of_claim(disruption.claim) if disruption.claim is not None else None
         if instance is not None and instance.state != "running":
             dead_since[node.name] = disruption.drain_started_at
+    # ``ready_since`` is the last transition of the Ready condition, so here it is when the node stopped being Ready.
     return dead_since | {node.name: node.ready_since for node in cluster.snapshot.nodes if node.ready != "True"}
 
 
@@ -342,6 +349,7 @@ def _combined_reason(action: PodAction, disruption_reason: Reason | None) -> Rea
     """Return why the pod's node is being removed, followed by the action's own reason if that adds anything."""
     if disruption_reason is None:
         return action.reason
+    # A drain gives its evictions this code, also on nodes that are removed for another reason.
     is_ordinary_eviction = isinstance(action, a.EvictPod) and action.reason.code == "ClaimDeleted"
     if is_ordinary_eviction or isinstance(action, a.HandOverPod):
         return disruption_reason

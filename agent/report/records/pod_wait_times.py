@@ -50,16 +50,19 @@ class WaitCounter:
         self._settled_uids: set[str] | None = None
         """The pods that have a node or have finished. None before the first snapshot."""
         self._waiting_since: dict[str, datetime] = {}
-        """By UID, for each pending pod: when it was created, or was last seen before it became unschedulable."""
+        """By UID, for each pending pod: when it was created, or was last seen before it became unschedulable.
+
+        While the pod's pool is closed, this is in the future. ``PodWaitStats`` counts a negative wait as no wait.
+        """
         self._unschedulable: dict[str, _UnschedulablePod] = {}
         """By UID: each pending pod that kube-scheduler has marked unschedulable."""
         self._ended_by_workload: dict[str, WorkloadWait] = {}
         self._last_pods: tuple[Pod, ...] | None = None
 
-    def update(self, snapshot: Snapshot, closed: Container[str] = ()) -> None:
+    def update(self, snapshot: Snapshot, pods_of_closed_pools: Container[str] = ()) -> None:
         """Count what has happened since the last snapshot.
 
-        ``closed`` has the keys of the pods that get no node because their pool is in its closed hours.
+        ``pods_of_closed_pools`` has the keys of the pods that get no node because their pool is in its closed hours.
         """
         previous_pods = self._last_pods
         self._last_pods = snapshot.pods
@@ -74,7 +77,7 @@ class WaitCounter:
         # The order matters: an ended wait is measured with the state that the next two steps replace.
         self._count_ended_waits(pods, pending, now)
         self._track_unschedulable(snapshot, pending)
-        self._track_wait_starts(pending, closed, now)
+        self._track_wait_starts(pending, pods_of_closed_pools, now)
 
         recent_uids = [uid for uid in self._unschedulable if now - self._waiting_since[uid] < _MAX_ONGOING_WAIT]
         self.ongoing = PodWaitStats.of([self._wait_seconds(uid, None, now) for uid in recent_uids])
@@ -104,12 +107,14 @@ class WaitCounter:
                 uid: _UnschedulablePod(str(workload_name(cluster, pod)), pod.key) for uid, pod in new_pods.items()
             }
 
-    def _track_wait_starts(self, pending: Mapping[str, Pod], closed: Container[str], now: datetime) -> None:
+    def _track_wait_starts(
+        self, pending: Mapping[str, Pod], pods_of_closed_pools: Container[str], now: datetime
+    ) -> None:
         """Update the time from which each pending pod counts as waiting."""
         waiting_since = {}
         opens_at: dict[str, datetime] = {}
         for uid, pod in pending.items():
-            if pod.key in closed:
+            if pod.key in pods_of_closed_pools:
                 # A pool resumes launching ``LAUNCH_LEAD_TIME`` before it opens, so it opens no sooner than this.
                 waiting_since[uid] = now + LAUNCH_LEAD_TIME
                 opens_at[pod.key] = now + LAUNCH_LEAD_TIME
@@ -137,6 +142,7 @@ class WaitCounter:
         return tuple(longest_first[:_MAX_WORKLOADS])
 
     def _add_to_workload(self, uid: str, seconds: int) -> None:
+        """Add an ended wait to its workload. The pod must be in ``_unschedulable``, as all with a wait above 0 are."""
         workload, pod_key = self._unschedulable[uid]
         since = self._waiting_since[uid].replace(microsecond=0)
         previous = self._ended_by_workload.get(workload, WorkloadWait(since, workload, 0, {}))

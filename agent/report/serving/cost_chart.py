@@ -140,7 +140,7 @@ def _edited_day_costs(replay: ReplaySummary, totals_by_day: TotalsByHour) -> Ite
         if not is_fully_replayed:
             continue  # it would look too cheap
         # A replay is a simplified simulation. So its result is corrected by the ratio of the day's real cost to
-        # `day.cost`, which is the simulated cost without the edits.
+        # `day.cost`, which is the simulated cost without the edits. Real $12, simulated $10 and edited $5 give $6.
         real_cost = totals_by_day.get(day.at, HourlyTotals()).cost
         correction = real_cost / day.cost if real_cost and day.cost else 1
         yield day.at, day.edited * correction

@@ -49,7 +49,7 @@ class _EarlierCost(NamedTuple):
 
 def detect_cost_jump(
     snapshot: Snapshot,
-    fleet: StatusDocument,
+    status: StatusDocument,
     entries: Sequence[HistoryLine],
     hours: TotalsByHour,
     read_causes: Callable[[], _SharesByClaim],
@@ -58,27 +58,27 @@ def detect_cost_jump(
 
     Args:
         snapshot: The state of the cluster.
-        fleet: The status document, which has the current cost.
+        status: The status document, which has the current cost.
         entries: The cost history of the last day, oldest first.
         hours: The totals of each hour of the last weeks.
         read_causes: Returns the recorded causes of the launched nodes. It is called only if there is a jump.
     """
-    entries = _comparable_entries(entries, fleet)
+    entries = _comparable_entries(entries, status)
     if not entries:
         return
-    hour_ago = fleet.at - HOUR
+    hour_ago = status.at - HOUR
     earlier = _earlier_cost(entries, hour_ago)
-    if not _has_jumped(fleet, earlier, entries, hours):
+    if not _has_jumped(status, earlier, entries, hours):
         return
 
-    current_cost = fleet.money.per_hour
-    new_nodes = [node for node in fleet.nodes if _is_launched_since(node, earlier.launches_since)]
+    current_cost = status.money.per_hour
+    new_nodes = [node for node in status.nodes if _is_launched_since(node, earlier.launches_since)]
     new_node_prices = _prices_by_cause(new_nodes, snapshot, read_causes())
     rises = _rise_by_cause(new_node_prices, entries, earlier.launches_since)
     cause = _main_cause(rises, total_rise=current_cost - earlier.per_hour)
 
     is_about_an_hour_ago = hour_ago - MAX_LINE_GAP <= earlier.at <= hour_ago
-    when = "an hour ago" if is_about_an_hour_ago else f"at {format_clock_time(earlier.at, fleet.at)} UTC"
+    when = "an hour ago" if is_about_an_hour_ago else f"at {format_clock_time(earlier.at, status.at)} UTC"
     title = f"the cluster costs {usd(current_cost)}/h, up from {usd(earlier.per_hour)}/h {when}"
     if cause:
         title += f": {_describe_nodes_of(cause, new_node_prices)}"
@@ -87,17 +87,20 @@ def detect_cost_jump(
     yield Problem("Workload", name_without_kind, "CostJump", message, title=title, topic="cost")
 
 
-def _comparable_entries(entries: Sequence[HistoryLine], fleet: StatusDocument) -> list[HistoryLine]:
+def _comparable_entries(entries: Sequence[HistoryLine], status: StatusDocument) -> list[HistoryLine]:
     """Return the entries whose prices are at least as complete and exact as the current ones."""
     # A node whose price becomes known, as all do when the daemon gets its AWS permissions, costs no more than before.
-    comparable = [entry for entry in entries if entry.is_known and entry.unpriced_nodes <= fleet.money.unpriced_nodes]
-    if fleet.money.estimated_nodes:
+    comparable = [entry for entry in entries if entry.is_known and entry.unpriced_nodes <= status.money.unpriced_nodes]
+    if status.money.estimated_nodes:
         return comparable
     return [entry for entry in comparable if not entry.is_estimate]
 
 
 def _earlier_cost(entries: Sequence[HistoryLine], hour_ago: datetime) -> _EarlierCost:
-    """Return the cost an hour ago or, if the history is younger than that, at its beginning."""
+    """Return the cost an hour ago or, if the history is younger than that, at its beginning.
+
+    For example, if a history began at 10:00 with $5/h, and $4/h of that was launched at 09:59, the result is $1/h.
+    """
     first_at = entries[0].at
     reference_time = max(hour_ago, first_at + SETTLING_TIME)
     entry = next(entry for entry in reversed(entries) if entry.at <= reference_time)
@@ -126,14 +129,16 @@ def _cost_of_initial_launches(entries: Sequence[HistoryLine], until: datetime) -
 
 
 def _has_jumped(
-    fleet: StatusDocument, earlier: _EarlierCost, entries: Sequence[HistoryLine], hours: TotalsByHour
+    status: StatusDocument, earlier: _EarlierCost, entries: Sequence[HistoryLine], hours: TotalsByHour
 ) -> bool:
-    hour_ago = fleet.at - HOUR
-    past_hours = [hour for start, hour in hours.items() if fleet.at - USUAL_COST_PERIOD <= start <= hour_ago - HOUR]
+    """Return whether the cost is far above the usual cost, and is not just a short burst like earlier ones."""
+    hour_ago = status.at - HOUR
+    # Only hours that had ended an hour ago count as usual. Otherwise a jump would soon hide itself.
+    past_hours = [hour for start, hour in hours.items() if status.at - USUAL_COST_PERIOD <= start <= hour_ago - HOUR]
     # An hour that was recorded only in part counts at its rate.
     past_rates = [hour.cost * 3600 / hour.seconds for hour in past_hours]
     usual_cost = max([earlier.per_hour, *past_rates])
-    current_cost = fleet.money.per_hour
+    current_cost = status.money.per_hour
     if not _is_far_above(current_cost, usual_cost):
         return False
 
@@ -143,7 +148,8 @@ def _has_jumped(
 
     # Other days had short bursts like this one. It counts only once it has made the whole last hour that expensive.
     last_hour_cost = sum(
-        entry.per_hour * ((end - start) / HOUR) for start, end, entry in compute_line_spans(entries, hour_ago, fleet.at)
+        entry.per_hour * ((end - start) / HOUR)
+        for start, end, entry in compute_line_spans(entries, hour_ago, status.at)
     )
     return _is_far_above(last_hour_cost, usual_cost)
 
@@ -154,7 +160,7 @@ def _is_far_above(cost: float, usual_cost: float) -> bool:
 
 def _is_launched_since(node: FleetNode, since: datetime) -> bool:
     if not node.node_claim or node.phase == "Launching":
-        return False
+        return False  # not launched by Joinery, or has no instance yet
     return node.created_at is None or node.created_at >= since
 
 
@@ -204,6 +210,7 @@ def _describe_nodes_of(cause: Cause, new_node_prices: Iterable[Mapping[Cause, fl
     """Return a phrase with the hourly price and the number of the new nodes of a cause or a namespace."""
     prices: list[float] = []
     for prices_of_node in new_node_prices:
+        # For a namespace, ``cause`` is the name of its group, such as ``Others ci/*``.
         if price := grouped_by_namespace(prices_of_node, named={cause}).get(cause):
             prices.append(price)
     return f"{usd(sum(prices))}/h on {pluralize(len(prices), 'node')} launched for {cause_name(cause)}"

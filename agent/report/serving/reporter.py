@@ -5,7 +5,8 @@ Reporting must not slow down or break the control loop. So the loop only leaves 
 and of its periodic jobs. ``Reporter.published`` turns them into the status document from which all output is made.
 
 Each control-plane node may run a daemon. One is the leader, and the others are on standby. All serve a status, but only
-the leader posts the cluster's problems and sends the heartbeat.
+the leader posts the cluster's problems and sends the heartbeat, a request to the user's ``heartbeatUrl``.
+``CycleLogger.heartbeat`` is something else: the time and outcome of the last cycle.
 """
 
 import socket
@@ -95,7 +96,7 @@ class _CachedDocument(NamedTuple):
 
     snapshot: Snapshot
     no_leader_message: str
-    fleet: StatusDocument
+    document: StatusDocument
 
 
 class Reporter:
@@ -104,11 +105,11 @@ class Reporter:
     def __init__(
         self,
         settings: Settings,
-        journal: CycleLogger,
+        cycle_logger: CycleLogger,
         api: KubeApi,
-        running: Callable[[], DaemonStatus],
-        job_problems: Callable[[], Iterable[Problem]] = tuple,
-        catalogue: Callable[[], LiveInstanceTypes | None] = lambda: None,
+        get_daemon_status: Callable[[], DaemonStatus],
+        get_job_problems: Callable[[], Iterable[Problem]] = tuple,
+        get_catalog: Callable[[], LiveInstanceTypes | None] = lambda: None,
         *,
         clock: Callable[[], datetime] = utc_now,
     ) -> None:
@@ -116,25 +117,25 @@ class Reporter:
 
         Args:
             settings: Among other things, these say whether there is a webhook and an HTTP server.
-            journal: Has the control loop's last snapshot and plan.
+            cycle_logger: Has the control loop's last snapshot and plan.
             api: The client for the API server.
-            running: Returns the daemon's current state, such as whether it is the leader.
-            job_problems: Returns the problems that the daemon's other background jobs have found.
-            catalogue: Returns the instance types that the daemon has read from AWS, or None until it has.
+            get_daemon_status: Returns the daemon's current state, such as whether it is the leader.
+            get_job_problems: Returns the problems that the daemon's other background jobs have found.
+            get_catalog: Returns the instance types that the daemon has read from AWS, or None until it has.
             clock: Returns the current time.
         """
         self._settings = settings
-        self._journal = journal
+        self._cycle_logger = cycle_logger
         self._api = api
         self._namespace = settings.namespace
-        self._get_daemon_status = running
-        self._get_job_problems = job_problems
-        self._get_catalog = catalogue
+        self._get_daemon_status = get_daemon_status
+        self._get_job_problems = get_job_problems
+        self._get_catalog = get_catalog
         self._clock = clock
         self._started_at_monotonic = time.monotonic()
         self._started_at = clock()
 
-        # The results of the periodic jobs.
+        # The results of the periodic jobs. Other threads read them without a lock, so they are only ever replaced.
         self._lease: LeaseSpec | None = None
         """The leader Lease. It is read only while this daemon is on standby or in a dry run, and is None otherwise."""
         self._lease_error = ""
@@ -190,56 +191,57 @@ class Reporter:
 
         The document includes what only a daemon knows: its own state and problems, and the last day's history.
         """
-        last_cycle = self._journal.last()
+        last_cycle = self._cycle_logger.last()
         if last_cycle is None:
             return None
         snapshot, plan = last_cycle
         no_leader_message = self.no_leader_message()
-        fleet = self._base_document(snapshot, plan, no_leader_message)
-        daemon_problems = self._daemon_problems(snapshot, fleet, no_leader_message)
+        document = self._base_document(snapshot, plan, no_leader_message)
+        daemon_problems = self._daemon_problems(snapshot, document, no_leader_message)
 
         # The time during which a pod's NodePool was outside its opening hours does not count as waiting.
         pool_opened_at = self._history.wait_counter.opens_at
-        fleet = msgspec.structs.replace(
-            fleet,
-            daemon=self._daemon_state(),
+        document = msgspec.structs.replace(
+            document,
+            daemon=self._full_daemon_status(),
             changes=self._history.changes(),
             waits=self._history.waits(),
             saved=self._history.saved(),
             pending_pods=tuple(
-                msgspec.structs.replace(pod, waits_from=pool_opened_at.get(pod.name)) for pod in fleet.pending_pods
+                msgspec.structs.replace(pod, waits_from=pool_opened_at.get(pod.name)) for pod in document.pending_pods
             ),
-            trouble=sort_by_severity((*daemon_problems, *fleet.trouble)) if daemon_problems else fleet.trouble,
+            trouble=sort_by_severity((*daemon_problems, *document.trouble)) if daemon_problems else document.trouble,
         )
 
+        # A standby also shows the leader's problems. A daemon that has just started shows those from before its start.
         leader_status = self._leader_status  # read once, because another thread sets it
         if leader_status is not None and not self._get_daemon_status().leading:
-            fleet = with_leader_problems(leader_status, fleet)
-        elif self._previous_status is not None and not self._journal.ongoing_problems.has_decided:
-            fleet = with_problems_before_start(self._previous_status, fleet)
-        return snapshot, plan, fleet
+            document = with_leader_problems(leader_status, document)
+        elif self._previous_status is not None and not self._cycle_logger.ongoing_problems.has_decided:
+            document = with_problems_before_start(self._previous_status, document)
+        return snapshot, plan, document
 
     def _base_document(self, snapshot: Snapshot, plan: Plan, no_leader_message: str) -> StatusDocument:
         """Return the status document of a cycle. It is built on first use, and reused until the next cycle."""
         with self._cache_lock:
             cached = self._cached_document
             if cached is not None and cached.snapshot is snapshot and cached.no_leader_message == no_leader_message:
-                return cached.fleet
-            fleet = build_status_document(snapshot, plan, self._fallback_prices, no_leader_message)
-            self._cached_document = _CachedDocument(snapshot, no_leader_message, fleet)
-            return fleet
+                return cached.document
+            document = build_status_document(snapshot, plan, self._fallback_prices, no_leader_message)
+            self._cached_document = _CachedDocument(snapshot, no_leader_message, document)
+            return document
 
-    def _daemon_problems(self, snapshot: Snapshot, fleet: StatusDocument, no_leader_message: str) -> list[Problem]:
+    def _daemon_problems(self, snapshot: Snapshot, document: StatusDocument, no_leader_message: str) -> list[Problem]:
         """Return the problems that cannot be seen in a snapshot and its plan."""
         history = self._history
         problems = [no_leader_problem(no_leader_message)] if no_leader_message else []
         problems += self._get_job_problems()
         problems += self._reporting_problems()
-        problems += detect_cost_jump(snapshot, fleet, history.entries, history.hours, history.launch_shares_by_claim)
+        problems += detect_cost_jump(snapshot, document, history.entries, history.hours, history.launch_shares_by_claim)
         if write_error := history.write_error():
             problems.append(disk_unwritable_problem(write_error))
         if self._uptime_seconds() > TOKEN_GRACE_SECONDS:
-            problems += find_token_expiry_problems(self._token_expires_at, fleet.at)
+            problems += find_token_expiry_problems(self._token_expires_at, document.at)
         return problems
 
     def _reporting_problems(self) -> Iterator[Problem]:
@@ -251,9 +253,9 @@ class Reporter:
         if self._heartbeat_error:
             yield delivery_failure_problem("heartbeatUrl", self._heartbeat_error)
 
-    def _daemon_state(self) -> DaemonStatus:
-        """Return the daemon's own state, completed with its last cycle and the bootstrap token's expiry."""
-        heartbeat = self._journal.heartbeat
+    def _full_daemon_status(self) -> DaemonStatus:
+        """Return ``_get_daemon_status()``, completed with the last cycle and the bootstrap token's expiry."""
+        heartbeat = self._cycle_logger.heartbeat
         daemon = self._get_daemon_status()
         return msgspec.structs.replace(
             daemon,
@@ -271,7 +273,7 @@ class Reporter:
         """
         daemon = self._get_daemon_status()
         lease = self._lease
-        is_acting_leader = daemon.leading and not daemon.dry_run
+        is_acting_leader = daemon.leading and not daemon.dry_run  # a dry run is ``leading``, but holds no Lease
         if lease is None or is_acting_leader:
             return ""
         return missing_leader.describe_missing_leader(lease, self._clock())
@@ -283,25 +285,25 @@ class Reporter:
 
     def update_metrics(self) -> None:
         """Update the metrics' counters and histograms from the last snapshot."""
-        if (last_cycle := self._journal.last()) is not None:
+        if (last_cycle := self._cycle_logger.last()) is not None:
             snapshot, _ = last_cycle
-            self._metrics.update(snapshot, self._journal, leads=self._get_daemon_status().leading)
+            self._metrics.update(snapshot, self._cycle_logger, leads=self._get_daemon_status().leading)
 
     def record_costs(self) -> None:
         """Add an entry for the last cycle to the cost history if one is due, and retry failed writes."""
         self._history.flush()
-        last_cycle = self._journal.last()
+        last_cycle = self._cycle_logger.last()
         if last_cycle is None:
             return
         snapshot, plan = last_cycle
         self._history.wait_counter.update(snapshot, pods_of_closed_pools(plan))
 
-        is_due = self._history.is_update_due(snapshot, has_pod_records=self._journal.pods.has_records())
+        is_due = self._history.is_update_due(snapshot, has_pod_records=self._cycle_logger.pods.has_records())
         if not is_due or self._is_waiting_for_prices(snapshot):
             return
         if (published := self.published()) is not None:
-            snapshot, _, fleet = published  # this may be of a newer cycle
-            self._history.update(snapshot, fleet, self._journal)
+            snapshot, _, document = published  # this may be of a newer cycle
+            self._history.update(snapshot, document, self._cycle_logger)
 
     def _is_waiting_for_prices(self, snapshot: Snapshot) -> bool:
         """Return whether the daemon has just started, and its prices are still missing or only estimates."""
@@ -313,7 +315,7 @@ class Reporter:
 
     def record_demand(self) -> None:
         """Update the history of the cluster's pods, which can later be replayed with other NodePools."""
-        if (last_cycle := self._journal.last()) is not None:
+        if (last_cycle := self._cycle_logger.last()) is not None:
             snapshot, _ = last_cycle
             self._demand.update(snapshot)
 
@@ -328,12 +330,12 @@ class Reporter:
         published = self.published()
         lease = self._lease
         if published is not None:
-            snapshot, _, fleet = published
+            snapshot, _, document = published
             knows_instances = snapshot.instances is not None
         else:
-            fleet = StatusDocument(now, daemon=self._daemon_state())
+            document = StatusDocument(now, daemon=self._full_daemon_status())
             knows_instances = False
-        daemon = fleet.daemon or self._daemon_state()
+        daemon = document.daemon or self._full_daemon_status()
 
         if daemon.leading:
             self._last_led_at = now
@@ -349,7 +351,7 @@ class Reporter:
                 return True
             return is_deciding and problem.kind in DAEMON_PROBLEM_KINDS
 
-        problems = _problems_to_post(fleet, daemon, lease, is_deciding=is_deciding)
+        problems = _problems_to_post(document, daemon, lease, is_deciding=is_deciding)
         self._webhook.update(self._settings.cluster_name, problems, now, is_checked=is_checked)
 
     def send_heartbeat(self) -> bool:
@@ -363,7 +365,7 @@ class Reporter:
         return is_healthy and not self._heartbeat_error
 
     def _is_healthy_leader(self) -> bool:
-        daemon = self._daemon_state()
+        daemon = self._full_daemon_status()
         if not daemon.leading or daemon.dry_run or find_stalled_daemon_problem(daemon) is not None:
             return False
         if self._webhook is not None and self._webhook.failure:
@@ -402,10 +404,12 @@ class Reporter:
     # The HTTP endpoints
 
     def pages(self) -> HandlersByPath:
-        """Return the handler for each URL path of the status server."""
+        """Return the handler for each URL path of the status server. Commands in ``agent.cli`` request these paths."""
         return {
             "/": self._status_page,
-            "/api/v1/status": self._last_cycle_handler(lambda _, fleet: HttpResponse(msgspec.json.encode(fleet), JSON)),
+            "/api/v1/status": self._last_cycle_handler(
+                lambda _, document: HttpResponse(msgspec.json.encode(document), JSON)
+            ),
             "/api/v1/snapshot": self._last_cycle_handler(
                 lambda snapshot, _: HttpResponse(snapshot_file.encode(snapshot), JSON)
             ),
@@ -424,15 +428,15 @@ class Reporter:
         """Respond with the status page, or with a page that waits for the first decision and the first prices."""
         published = self.published()
         if published is None:
-            return self._waiting_page(self._journal.heartbeat.waiting)
+            return self._waiting_page(self._cycle_logger.heartbeat.waiting)
 
-        _, _, fleet = published
-        is_well, headline = status_and_headline(fleet)
-        if is_well and fleet.money.unpriced_nodes and self._uptime_seconds() < PAGE_PRICE_WAIT_SECONDS:
+        _, _, document = published
+        is_well, headline = status_and_headline(document)
+        if is_well and document.money.unpriced_nodes and self._uptime_seconds() < PAGE_PRICE_WAIT_SECONDS:
             return self._waiting_page("it is reading the prices of the nodes")
         history = self._history
         html = render_status_page(
-            fleet, (is_well, headline), history.entries, history.hours, self._replay_reader.last(), history.baseline
+            document, (is_well, headline), history.entries, history.hours, self._replay_reader.last(), history.baseline
         )
         return HttpResponse(html, HTML, script=REFRESH_SCRIPT)
 
@@ -448,9 +452,9 @@ class Reporter:
         def handle() -> HttpResponse:
             published = self.published()
             if published is None:
-                return _unavailable(f"no decision yet: {self._journal.heartbeat.waiting}")
-            snapshot, _, fleet = published
-            return respond(snapshot, fleet)
+                return _unavailable(f"no decision yet: {self._cycle_logger.heartbeat.waiting}")
+            snapshot, _, document = published
+            return respond(snapshot, document)
 
         return handle
 
@@ -461,7 +465,7 @@ class Reporter:
 
     def _readyz(self) -> HttpResponse:
         """Respond with 503 and the reason while the daemon cannot make decisions, or else with 200."""
-        reason = self._journal.heartbeat.waiting
+        reason = self._cycle_logger.heartbeat.waiting
         return _unavailable(reason) if reason else HttpResponse(b"ok\n")
 
 
@@ -470,10 +474,10 @@ def _unavailable(reason: str) -> HttpResponse:
 
 
 def _problems_to_post(
-    fleet: StatusDocument, daemon: DaemonStatus, lease: LeaseSpec | None, *, is_deciding: bool
+    document: StatusDocument, daemon: DaemonStatus, lease: LeaseSpec | None, *, is_deciding: bool
 ) -> list[Problem]:
     """Return those problems in the status that this daemon is responsible for posting."""
-    problems = [problem for problem in problems_needing_attention(fleet) if problem.name != _WEBHOOK_SETTING]
+    problems = [problem for problem in problems_needing_attention(document) if problem.name != _WEBHOOK_SETTING]
 
     has_ever_had_leader = lease is not None and lease.renew_time is not None
     if daemon.dry_run and not has_ever_had_leader:
