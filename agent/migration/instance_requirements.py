@@ -32,7 +32,7 @@ _RANGE_ATTRIBUTES: Final = {
 }
 """Maps each attribute with a Min and Max to its label, and to the factor that converts it to the label's unit."""
 _SMALLEST_TYPE_MEMORY_MIB: Final = 512
-"""No type has less memory. A lower bound up to this excludes nothing, and would look like GiB to `joinery check`."""
+"""A lower bound up to this excludes no type. It is left out, because `joinery check` may take it for GiB."""
 _LABEL_VALUE_BY_MANUFACTURER: Final = {"amazon-web-services": "aws"}
 """The manufacturers that a label spells differently from an attribute."""
 _SUPPORTED_ATTRIBUTES: Final = frozenset(
@@ -174,15 +174,18 @@ def _matches_any(type_name: str, patterns: Iterable[str]) -> bool:
 def _exclude_types(is_excluded: Callable[[str], bool]) -> list[Requirement]:
     """Return requirements that exclude the instance types for whose names ``is_excluded`` is true.
 
-    They name whole categories and families where possible, so that future types are excluded too.
+    They name whole categories and families where possible, so that future types are excluded too. For example,
+    ``m5.*`` and ``c5.large`` give two requirements: one on the family m5, and one on the type c5.large.
     """
     labels_by_type = {str(facts.name): facts.labels for facts in load_bundled_catalog().types}
     remaining_types = sorted(filter(is_excluded, labels_by_type))  # those that no requirement excludes yet
     requirements = []
     for label in (f"{INSTANCE_LABEL_PREFIX}category", f"{INSTANCE_LABEL_PREFIX}family"):
-        allowed_values = {labels.get(label) for name, labels in labels_by_type.items() if not is_excluded(name)}
+        values_of_allowed_types = {
+            labels.get(label) for name, labels in labels_by_type.items() if not is_excluded(name)
+        }
         remaining_values = {labels_by_type[name].get(label) for name in remaining_types}
-        fully_excluded = sorted(value for value in remaining_values - allowed_values if value)
+        fully_excluded = sorted(value for value in remaining_values - values_of_allowed_types if value)
         if fully_excluded:
             requirements.append(require(label, "NotIn", *fully_excluded))
             remaining_types = [

@@ -32,6 +32,7 @@ _CONTROLLER_TAINT_PREFIXES: Final = (
 )
 """Prefixes of taints that controllers add and remove as a node's state changes."""
 MAX_NAME_LENGTH: Final = 50
+"""Callers append suffixes such as ``-2-on-demand``, and the name of a NodePool may have at most 63 characters."""
 
 
 def build_manifest(

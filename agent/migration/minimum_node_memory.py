@@ -59,11 +59,13 @@ def memory_floor(workers_mib: Mapping[str, int], pods: Iterable[Pod], *, has_met
 
     Args:
         workers_mib: The memory of each worker that the pool is made from, by node name. It must not be empty.
-        pods: The running pods that may move into the pool. One from elsewhere counts as on the largest worker.
+        pods: The running pods that may move into the pool. One that is on none of these workers is assumed to need
+            the largest.
         has_metrics: Whether the daemon will know how much memory pods use.
     """
     largest_worker_mib = max(workers_mib.values())
-    # A requirement on memory lifts the rule against types below kubeadm's minimum, so it must not be lower than that.
+    # Joinery skips types below kubeadm's minimum, but not if the pool has a requirement on memory. So the floor, which
+    # is such a requirement, has to enforce that minimum itself.
     base_mib = max(MIN_NODE_MEMORY_MIB, min(DEFAULT_FLOOR_MIB, largest_worker_mib))
 
     unmeasured_pods = [] if has_metrics else pods_without_memory_request(pods)

@@ -95,7 +95,7 @@ class ImportedNodeClass(msgspec.Struct, frozen=True):
     architecture: str = ""
     """That of the image; "" if it is not known."""
     capacity_types: tuple[str, ...] = ()
-    """Those that the launch template prescribes; empty if it leaves them to the group."""
+    """The values for karpenter.sh/capacity-type; empty if the launch template leaves them to the group."""
     is_dedicated: bool = False
 
 
@@ -150,7 +150,7 @@ def node_class_from_template(
 
     Args:
         template: The LaunchTemplateData.
-        subnets: The IDs of the Auto Scaling group's subnets.
+        subnets: The IDs of the Auto Scaling group's subnets. An import of workers adds its own later.
         group_tags: The tags that the group puts on its instances.
         image: EC2's description of the template's image, if available.
         notes: Receives a note for everything that cannot be carried over.
@@ -162,6 +162,7 @@ def node_class_from_template(
     user_data = _convert_user_data(template, notes)
     image_id = str(template.get("ImageId") or "")
     disks = _block_device_mappings(template, image, notes)
+    # The first disk need not be the root disk, but this is only a hint for guessing the operating system.
     root_device = str(disks[0]["deviceName"]) if disks else str((image or {}).get("RootDeviceName", ""))
     platform = detect_system(image_id, image, user_data.old_text, root_device)
 
@@ -437,7 +438,7 @@ def _tags(template: Description, group_tags: Mapping[str, str], notes: list[str]
             continue
         try:
             class_tags[check_instance_tag_key(key)] = value
-        except ValueError:
+        except ValueError:  # pydantic's validation error is one
             notes.append(f"the tag {key} is reserved for Joinery")
             continue
         if key not in instance_tags:
@@ -504,7 +505,7 @@ def reservation_selector_terms(specification: Description, notes: list[str]) -> 
     preference = specification.get("CapacityReservationPreference")
     prefers_reservations = preference in {"open", "capacity-reservations-first", "capacity-reservations-only"}
     if prefers_reservations and not terms and not has_resource_group:
-        terms = [{"instanceMatchCriteria": "open"}]
+        terms = [{"instanceMatchCriteria": "open"}]  # none is named, so EC2 would use any open one
     return terms, preference == "capacity-reservations-only"
 
 

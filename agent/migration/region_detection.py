@@ -73,4 +73,4 @@ def _count_instances(nodes: Sequence[Manifest], region: str) -> int:
     """Return how many of the nodes have an instance in a region; 0 if the organization forbids that region."""
     with closing(AwsSession(region)) as session, suppress(Denied):
         return len(find_node_instances(nodes, session))
-    return 0
+    return 0  # the request was denied

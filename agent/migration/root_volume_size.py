@@ -21,7 +21,7 @@ def with_min_image_disk(spec: Mapping[str, Any]) -> dict[str, Any]:
     disks = spec.get("blockDeviceMappings") or ()
     if not disks:
         return dict(spec)
-    # An import lists the root disk first.
+    # This relies on ``worker_import.own_disks``, which lists the root disk first.
     image_device = _data_device(spec) or disks[0].get("deviceName")
     new_disks = [_enlarge(disk) if disk.get("deviceName") == image_device else disk for disk in disks]
     return {**spec, "blockDeviceMappings": new_disks}

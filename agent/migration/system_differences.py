@@ -113,6 +113,7 @@ def read_new_node_software(
         pool_nodes = [node for node in snapshot.nodes if node.meta.labels.get(names.NODEPOOL) == pool.name]
         if pool_nodes:
             newest_node = max(pool_nodes, key=lambda node: node.meta.created_at or snapshot.now)
+            # Read the Node again, because the snapshot's copy lacks these versions.
             yield NodeSoftware.of(read_object(api, api_paths.nodes(newest_node.name)) or {})
         elif trial is not None and trial.images == _image_ids(classes_by_name[pool.node_class]):
             yield trial.system

@@ -46,7 +46,7 @@ class FixedWorker(msgspec.Struct, frozen=True):
     """A summary of the Node and its instance. ``worker.node`` is the Node's name."""
     node: Manifest
     instance: Description
-    """EC2's description. If AWS was not asked, this is a stub without ``ImageId``."""
+    """EC2's description. If AWS was not asked, it is a stub, which ``worker_import`` knows by the missing ImageId."""
     image: Description | None
     """None if its image no longer exists, or was not read."""
     disks: dict[str, Description]
@@ -55,7 +55,7 @@ class FixedWorker(msgspec.Struct, frozen=True):
     data_on_disk: str = ""
     """A description of some data on its own disks; empty if it has none."""
     data_attached: str = ""
-    """The same for a PersistentVolume that serves one node at a time, and follows its pod."""
+    """A description of a pod's ReadWriteOnce volume, which would follow the pod to another node; empty if none."""
     pods: Sequence[Pod] = ()
     """Its pods that would need another node if it were removed."""
 
@@ -243,7 +243,7 @@ def _read_contents(api: KubeApi) -> _NodeContents:
 
     local_data = find_local_data(nodes, volumes, pvcs, storage_classes, pods, marks=read_disposable_marks(api))
     for node_name, node_data in local_data.items():
-        # A worker whose files are only read still gets a pool, whose class can then bring those files.
+        # Files that pods only read are not data: the worker gets a pool, and its userData can create those files.
         if valuable_data := [data for data in node_data if not (data.is_disposable or data.is_read_only)]:
             contents.data_on_disk[node_name] = valuable_data[0].description
 

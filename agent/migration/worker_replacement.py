@@ -12,6 +12,8 @@ Meanwhile the command polls the cluster and runs the daemon's pure decision func
 drain actions.
 
 The user may interrupt the command at any time, so the writes are ordered to be safe wherever they stop.
+
+A fixed worker has no NodeClaim, so the functions on cordons get None for that argument.
 """
 
 import time
@@ -154,7 +156,7 @@ class WorkerReplacement:
                 continue
             label_value = node.meta.labels.get(names.REPLACE_LABEL)
             if label_value == names.REPLACE_WAITING:
-                continue
+                continue  # pending pods need it; its drain resumes by itself once its pods fit elsewhere
             if is_drained_fixed_worker(node) and node.name not in nodes_with_pods:
                 continue  # a new drain would make it seem that the node has only just been drained
             is_draining = label_value == _DRAIN_REQUESTED and node.unschedulable
@@ -183,7 +185,7 @@ class WorkerReplacement:
             (*DRAIN_ANNOTATIONS, *single_replica_rollback.ROLLBACK_ANNOTATIONS), None
         )
         if node.unschedulable and not is_cordoned_by_other(node, None):
-            # With this annotation the cordon is still Joinery's without the label, and the daemon leaves it alone.
+            # Keep the cordon marked as Joinery's. The daemon then leaves it alone, and ``undo`` may lift it.
             annotations[names.CORDON_REASON] = CordonAnnotation(CordonReason.REPLACE).text
         self._patch_node(node.name, labels={names.REPLACE_LABEL: None}, annotations=annotations)
 
@@ -209,17 +211,18 @@ class WorkerReplacement:
     def _read_snapshot(self, daemon_snapshot: Snapshot | None) -> Snapshot:
         """Return the initial snapshot with the cluster's objects read again.
 
-        What only the daemon knows, such as EC2's launch errors, is taken from ``daemon_snapshot`` if there is one.
+        If there is a ``daemon_snapshot``, it supplies what only the daemon knows: the health of target groups, its
+        stored state, and EC2's launch errors (``capacity_errors`` and ``answers``).
         """
         initial = self.snapshot
         base = replace(
             initial,
             now=utc_now(),
-            busy=(),
+            busy=(),  # no action of this process is in progress
             configmap=StateConfigMap(),
-            target_groups=None,
+            target_groups=None,  # not read
             disrupt=False,  # plan no voluntary disruptions, such as consolidation
-            provision=True,
+            provision=True,  # do not wait to batch pending pods
             settings=replace(initial.settings, hand_over=False),  # only the daemon carries out hand-overs
         )
         if daemon_snapshot is not None:
@@ -232,13 +235,14 @@ class WorkerReplacement:
                     base.in_process_state, capacity_errors=daemon_state.capacity_errors, answers=daemon_state.answers
                 ),
             )
+        # The last argument means that there are no default topology spread constraints.
         return build_snapshot(base, self._read_objects, lambda _: initial.instance_types, {})
 
     def _read_objects(self, kind: WatchedKind) -> tuple[Any, ...] | None:
         """Return the cluster's objects of one kind, or None if the kind is optional and may not be read."""
         if kind is CLASSES:
             return self.snapshot.classes  # these have their subnets and images from EC2
-        if kind is REQUESTS:
+        if kind is REQUESTS:  # ProvisioningRequests
             return ()
         try:
             return tuple(map(kind.decode, list_raw_items(self._api, *collection_paths(kind))))

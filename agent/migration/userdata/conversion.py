@@ -98,7 +98,11 @@ class ImportedUserData(msgspec.Struct, frozen=True):
 
 
 class _Transform(msgspec.Struct):
-    """What one pass of ``_transform_parts`` does to the pieces of userData, in any format."""
+    """What one pass of ``_transform_parts`` does to the pieces of userData, in any format.
+
+    Both passes must call ``rewrite_source`` with equal sources, whatever the other fields are. The second pass looks
+    them up, and raises ``KeyError`` for a source that the first has not seen.
+    """
 
     rewrite_source: Callable[[UserDataSource], str]
     """Returns the new text of a script or file."""
@@ -128,24 +132,25 @@ def import_user_data(user_data: str) -> ImportedUserData:
     rewriter = JoinRewriter(list(redacted_sources.values()))
     new_texts = {source: rewriter.rewrite(redacted) for source, redacted in redacted_sources.items()}
 
-    # The second pass builds sources that are equal to those of the first, so it can look up their new texts.
+    # The second pass. If no source has changed, ``runcmd`` has no join that needs the token, and can stay where it is.
     transform = _Transform(
         rewrite_source=lambda source: new_texts[source],
         rewrite_settings=redactor.values,
         runcmd_as_script=any(source.text != new_text for source, new_text in new_texts.items()),
     )
     parts = _transform_parts(text, transform)
-    if rewriter.needs_join_script and parts[0].content_type != _IGNITION:
+    if rewriter.needs_join_script and parts[0].content_type != _IGNITION:  # Ignition cannot have a second part
         parts.append(MimePart(SCRIPT, rewriter.join_script()))
     notes = [*rewriter.notes, *transform.notes]
 
+    # Drop the scripts if they only join, and with them the notes on how their joins were rewritten.
     scripts = [part for part in parts if part.content_type == SCRIPT]
     if rewriter.has_found_join and scripts and all(rewriter.only_joins(script.text) for script in scripts):
         parts = [part for part in parts if part not in scripts]
         notes = [note for note in notes if FRESH_TOKEN_PHRASE not in note]
         notes.append("userData's script only joined the node, which Joinery does itself, so it is left out")
 
-    new_user_data = _join_parts(parts)
+    new_user_data = _combine_parts(parts)
     # Files may be encoded within their parts, so their plain texts are searched too.
     searchable_text = "\n".join([*(part.text for part in parts), *new_texts.values()]) if parts else ""
     notes += _review_notes(rewriter, other_distribution, searchable_text, has_user_data=bool(new_user_data))
@@ -162,7 +167,7 @@ def _collect_sources(text: str) -> list[UserDataSource]:
         sources.append(source)
         return source.text
 
-    _transform_parts(text, _Transform(rewrite_source=collect, rewrite_settings=dict))
+    _transform_parts(text, _Transform(rewrite_source=collect, rewrite_settings=dict))  # dict only copies
     return sources
 
 
@@ -175,7 +180,7 @@ def _find_other_distribution(sources: Iterable[UserDataSource]) -> str:
     return detect_distribution("\n".join(lines))
 
 
-def _join_parts(parts: Sequence[MimePart]) -> str:
+def _combine_parts(parts: Sequence[MimePart]) -> str:
     if not parts:
         return ""
     return parts[0].text if len(parts) == 1 else cloud_init.build_mime_archive(parts)
@@ -256,7 +261,7 @@ def _transform_parts(text: str, transform: _Transform) -> list[MimePart]:
             script = _replace_jinja(body, transform.notes) if part.text.startswith(_JINJA_HEADER) else part.text
             scripts.append(MimePart(SCRIPT, transform.rewrite_source(UserDataSource(name, script, gets_token=True))))
         else:
-            # The origin "bootcmd" has a boothook parsed as a shell script.
+            # A boothook is a shell script. The origin "bootcmd" tells ``UserDataSource`` to parse it as one.
             new_text = transform.rewrite_source(
                 UserDataSource(name, part.text, origin="bootcmd" if is_boothook else "")
             )
@@ -397,7 +402,7 @@ def _transform_ignition(text: str, transform: _Transform) -> str:
             if unit_file.get("contents"):
                 source = UserDataSource(str(unit_file.get("name")), str(unit_file["contents"]))
                 unit_file["contents"] = transform.rewrite_source(source)
-    new_config = transform.rewrite_settings(config)
+    new_config = transform.rewrite_settings(config)  # unlike in a cloud-config, this sees the files again
     _restore_public_binaries(config, new_config)
     return text if new_config == old_config else json.dumps(new_config, indent=2) + "\n"
 
@@ -428,7 +433,7 @@ def _ignition_resource_text(resource: Mapping[str, Any]) -> str | None:
         return ""
     data = unquote_to_bytes(payload)
     is_base64 = header.endswith(";base64") and data.isascii()
-    base64_data = data if is_base64 else base64.b64encode(data)
+    base64_data = data if is_base64 else base64.b64encode(data)  # only so that the next call can decompress it
     return cloud_init.decode_base64_text(base64_data.decode())
 
 

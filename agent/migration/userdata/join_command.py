@@ -36,7 +36,7 @@ NODE_NAME_REASON: Final = "Joinery names the nodes (setting nodeName)"
 """Why userData must not set the host name."""
 
 FRESH_TOKEN_PHRASE: Final = "fresh token from Joinery"  # noqa: S105 - a message
-"""Ends, and so identifies, the note on each ``kubeadm join`` that was rewritten where it stands."""
+"""Ends the note on each rewritten ``kubeadm join``. ``conversion`` drops notes with it if it drops the script."""
 
 _PREAMBLE: Final = """\
 # Joinery gives each new machine the address of the cluster and a fresh token.
@@ -49,7 +49,7 @@ _JOIN_ARGUMENTS: Final = (
     'join "$JOINERY_ADDRESS" --token "$JOINERY_TOKEN" --discovery-token-ca-cert-hash "$JOINERY_HASH"'
 )
 _EMPTIED_FILE: Final = "# No longer used: its labels, taints and settings are in the NodePool and the EC2NodeClass.\n"
-"""The new content of a file that configured the old join."""
+"""The new content of a file that configured the old join. ``_is_dispensable`` searches for this text."""
 _DISTRIBUTION_PATTERNS: Final = {
     "Rancher": re.compile(r"system-agent-install\.sh|rancher/rancher-agent|rancher-system-agent"),
     "k3s": re.compile(r"get\.k3s\.io|/rancher/k3s\b|(^|[\s/])k3s(-agent|-install)?(\.service|\.sh)?(\s|$)|\bK3S_URL="),
@@ -115,7 +115,10 @@ def detect_distribution(text: str) -> str:
 class JoinRewriter:
     """Rewrites the scripts and files of one userData so that the node joins with Joinery's token.
 
-    Call ``rewrite`` once for each source. Only then are the public attributes and ``join_script`` complete.
+    Call ``rewrite`` once for each source. Only then are the public attributes and ``join_script`` complete. Most
+    methods, including those that return an edit or a bool, also add to ``notes`` and ``kubelet``.
+
+    A *direct* join is a plain ``kubeadm join`` command. An *indirect* one is in a string, a variable or a download.
     """
 
     def __init__(self, sources: Sequence[UserDataSource]) -> None:
@@ -170,9 +173,10 @@ class JoinRewriter:
 
     def _rewrite_script(self, source: UserDataSource, script: ParsedScript) -> str:
         """Return the script with its join replaced and its forbidden statements disabled. Collects kubelet flags."""
+        # If a statement is replaced as a whole below, ``apply_edits`` drops the edit of its here-document.
         edits = [ScriptEdit(body.start, body.end, self.rewrite(inner)) for body, inner in source.here_documents]
-        handled_lines: list[int] = []  # these are not searched for kubelet flags
-        removed_lines: list[int] = []  # these are, although they will not be in the new script
+        handled_lines: list[int] = []  # not searched for kubelet flags
+        removed_lines: list[int] = []  # another distribution's: searched for kubelet flags, but not in the new script
         for statement in script.statements:
             lines = range(statement.line, statement.line + statement.text.count("\n") + 1)
             location = source.location(statement.line)
@@ -282,12 +286,13 @@ class JoinRewriter:
     def _rewrite_indirect_join(self, source: UserDataSource, statement: Statement) -> ScriptEdit:
         """Return the edit that replaces a whole statement for which ``_joins_indirectly`` is true."""
         self.has_found_join = True
-        # If the userData never mentions kubeadm, it may not be installed yet. Joinery then joins the node afterwards.
+        # If the userData never mentions kubeadm, that may not be installed yet when this statement runs.
         if self._mentions_kubeadm and source.gets_token:
             replacement = f"kubeadm {self._join_arguments()}"
             description = "kubeadm join with a fresh token"
         else:
             replacement = "true"
+            # If the userData mentions kubeadm, ``join_script`` joins the node. If not, Joinery's standard join does.
             description = "true: the node joins after the scripts finish"
             if self._mentions_kubeadm:
                 self.needs_join_script = True
@@ -454,7 +459,7 @@ def _is_dispensable(script: ParsedScript, statement: Statement) -> bool:
     for command in statement.commands:
         # A call of the script's own function is harmless, because the statements in its body are checked too.
         is_no_op = command.program in _NO_OP_PROGRAMS or command.program in script.functions
-        # A join with further flags does not count, since those would be lost with the script.
+        # A join counts only if it ends with Joinery's arguments. Any flags after those would be lost with the script.
         if not is_no_op and not script.text[: command.end].endswith(f"kubeadm {_JOIN_ARGUMENTS}"):
             return False
     return True

@@ -59,7 +59,7 @@ _AWS_HOST_NAME_END: Final = re.compile(r"[\w.-]*\.amazonaws\.com")
 
 
 def find_random_literals(text: str) -> Iterator[re.Match[str]]:
-    """Yield the random-looking literals that are not known to be public."""
+    """Yield the random-looking literals that are not known to be public. Their offsets refer to ``text``."""
     for candidate in _CANDIDATE.finditer(text):
         for literal in _random_parts(candidate):
             has_public_prefix = _PUBLIC_PREFIX.match(candidate[0][:_CONTEXT_CHARACTERS])
@@ -94,7 +94,10 @@ def _is_random_base64(literal: str) -> bool:
 
 
 def _changes_kind_often(literal: str) -> bool:
-    """Return whether letters, digits and capitals alternate as in random text, and not as in a CamelCase name."""
+    """Return whether letters, digits and capitals alternate as in random text, and not as in a CamelCase name.
+
+    ``x7Kq2mZ9`` has 6 changes in 8 characters, and no word. ``WorkerNodePolicy`` has 2 in 16, and is all words.
+    """
     parts = _ALPHANUMERIC.findall(literal)
     length = sum(len(part) for part in parts)
     # A part with n runs has n - 1 changes. A change across punctuation does not count.

@@ -27,6 +27,7 @@ from agent.migration.userdata.random_literals import CHECKS_OR_PINS, find_random
 from agent.migration.userdata.secret_names import is_secret_name
 
 REMOVED: Final = "REMOVED"
+"""Patterns below match both placeholders by this prefix, so that a later step does not replace them again."""
 
 # Where a secret may begin.
 
@@ -182,10 +183,11 @@ class SecretRedactor:
                 ``token`` is taken for the join token.
         """
         self._is_foreign = is_foreign
+        # ``_secret_positions`` reads this map, so it must exist first. That search goes only by names and positions.
         self._placeholder_by_variable: dict[str, str] = {}
-        # This first search knows no variables yet, so it goes only by names and positions.
         self._placeholder_by_variable |= _variables_at(all_text, self._secret_positions(all_text))
 
+        # The variables on a line such as ``echo "$SUM file" | sha256sum -c``. Their hexadecimal values are kept.
         self._checksum_variables: set[str] = set()
         for line in all_text.split("\n"):
             if CHECKS_OR_PINS.search(line):
@@ -220,7 +222,7 @@ class SecretRedactor:
             content = unquote(value)
             redacted = self.text(content)
             return value if redacted == content else quote(redacted, safe=":,")
-        # The value is first tested with its key, which may say that a random-looking value is a checksum.
+        # The key may show that a random-looking value is public, as in "sha256: ...". If it does not, redact the value.
         with_key = f"{key}: {value}"
         return value if self.text(with_key) == with_key else self.text(value)
 

@@ -99,7 +99,7 @@ class ParsedScript:
 
     def __init__(self, text: str) -> None:
         self.text = text
-        self.here_documents = list(_find_here_documents(text))
+        self.here_documents = list(_find_here_documents(text))  # must come first: parsing and statements use them
         self._root = _parse(text, self.here_documents)
         self.statements = list(self._find_statements(self._root, None))
         self.is_readable = not self._root.has_error
@@ -182,7 +182,10 @@ def apply_edits(text: str, edits: Iterable[ScriptEdit]) -> str:
 
 
 def known_variables(scripts: Iterable[ParsedScript]) -> dict[str, str]:
-    """Return the final value of each shell variable in the scripts, where it can be known without running them."""
+    """Return the final value of each shell variable in the scripts, where it can be known without running them.
+
+    All scripts count as one, in this order. A variable that is assigned twice has its last value everywhere.
+    """
     values: dict[str, str] = {}
     for script in scripts:
         for name, value, is_conditional in script.assignments():
@@ -233,13 +236,13 @@ def _parse(text: str, bodies: Iterable[HereDocumentBody]) -> Node:
     """Return the root of the script's syntax tree, whose byte offsets are also offsets into ``text``."""
     # The parser fails on some here-documents, so their bodies are overwritten with as many harmless characters.
     fillers = (ScriptEdit(body.start, body.end, re.sub(r"[^\n]", "x", text[body.start : body.end])) for body in bodies)
-    # It counts bytes, so each character outside ASCII becomes one question mark.
+    # The parser counts bytes, so each character outside ASCII becomes one question mark.
     ascii_text = apply_edits(text, fillers).encode("ascii", "replace")
     return _PARSER.parse(ascii_text + b"\n").root_node
 
 
 def _find_here_documents(text: str) -> Iterator[HereDocumentBody]:
-    """Yield the position of each terminated here-document in a script."""
+    """Yield the position of each terminated here-document in a script. ``here_documents`` gives only line numbers."""
     lines = text.splitlines(keepends=True)
     line_offsets = [0, *accumulate(map(len, lines))]
     first_unused_index = 0
