@@ -48,6 +48,7 @@ def render(
     final_rows += unschedulable_rows(difference.scheduling_failures)
 
     # All rows are formatted as one table and then split again, so that the columns line up across the sections.
+    # The split relies on ``table`` returning exactly one line for each row.
     table_lines = table([*added_rows, *prevented_rows, *final_rows], colour=colour)
     prevented_start = len(added_rows)
     final_start = prevented_start + len(prevented_rows)
@@ -133,7 +134,7 @@ def _summary(before: Forecast, after: Forecast, difference: ForecastDifference) 
     """Return the closing line, which sums up the effect of the edits: launches, disruptions, moved pods and cost."""
     price_without = before.price_nano_usd
     price_with = after.price_nano_usd
-    moves_no_other_pods = after.evicted_pods <= before.evicted_pods  # a subset
+    moves_no_other_pods = after.evicted_pods <= before.evicted_pods  # a subset test on sets of pods
     if difference.is_empty and moves_no_other_pods:
         return f"The edits change nothing within {DAYS} days: {format_hourly_price(price_with)} with and without them."
 

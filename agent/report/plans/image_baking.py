@@ -50,7 +50,7 @@ def builder_nodes(cluster: ClusterState, price_of: Callable[[str, str], int]) ->
     ``price_of`` returns the nano-dollars per hour of an instance type in a zone, or 0 if that is not known.
     """
     for instance in cluster.instances_by_id.values():
-        if not instance.bake or not instance.alive:
+        if not instance.bake or not instance.alive:  # only a builder has ``bake``
             continue
 
         price_nano_usd = price_of(instance.instance_type, instance.zone)
@@ -79,7 +79,7 @@ def class_images(snapshot: Snapshot) -> Iterator[status_document.ClassImage]:
     """Yield the image in use, with startup times, for each EC2NodeClass and architecture whose first bake has begun."""
     for node_class in sorted(snapshot.classes, key=lambda node_class: node_class.name):
         for architecture, record in sorted(read_bake_records(node_class.meta.annotations).items()):
-            # Until a baked image has passed its test, the time of the last baked image is shown.
+            # ``proven_image`` is empty until a baked image has passed its test. Until then, show the latest one's time.
             baked_seconds = record.median_start_seconds(record.proven_image or record.image)
             base_seconds = record.median_start_seconds(BASE_IMAGE)
             yield status_document.ClassImage(

@@ -4,6 +4,9 @@ Users want to know why a NodePool never launches some type. So ``list_instance_t
 its EC2NodeClass rules out, and gives each the first reason that applies. The list can be formatted as a table
 (``text``), as JSON (``document``), or as a file for `joinery plan --catalog` (``catalog``).
 
+These reasons repeat the rules by which ``core.provisioning`` filters instance types. A new rule there needs a reason
+in ``_why_not_launchable``, or the list shows types that are never launched.
+
 An *offering* is an instance type in one zone with one capacity type, as in Karpenter.
 """
 
@@ -72,7 +75,7 @@ def list_instance_types(
     entries = []
     for instance_type in types:
         reason = _why_not_launchable(instance_type, type_label_keys, pool, node_class)
-        if node_class is not None and instance_type.name in unable:
+        if node_class is not None and instance_type.name in unable:  # this overrides any other reason
             reason = (
                 f"it lacks a feature that EC2NodeClass {node_class.name} requires (connectionTracking or cpuOptions)"
             )

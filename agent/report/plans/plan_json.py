@@ -57,7 +57,7 @@ def disruptions(plan: Plan) -> tuple[DisruptNode, ...]:
 
 
 def _actions_json(plan: Plan) -> list[Json]:
-    """Return the launches, and then the disruptions. Only launches have an ID, so the disruptions continue theirs."""
+    """Return the launches, and then the disruptions. A plan numbers only its launches; disruptions get the next IDs."""
     launches = plan.launches
     actions = [_launch_json(launch) for launch in launches]
     first_free_id = max((launch.id for launch in launches), default=-1) + 1

@@ -94,6 +94,7 @@ def _object_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
 
 def _pod_memory_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
     """Yield notes on pods whose memory requests do not reflect what they use, or may use."""
+    # Placeholders only reserve spare capacity, and are not real pods.
     placed_keys = {placement.pod for placement in plan.placements} - plan.placeholders.keys()
     placed_pods = [pod for pod in with_used_memory(snapshot).pods if pod.key in placed_keys]
 
@@ -140,13 +141,14 @@ def burstable_notes(snapshot: Snapshot, launches: Iterable[Launch]) -> Iterator[
 
     The note gives the type's CPU baseline, and says whether using more is throttled or costs extra.
     """
-    launch_by_type = {(launch.instance_type, launch.capacity_type): launch for launch in launches}
+    launch_by_type = {(launch.instance_type, launch.capacity_type): launch for launch in launches}  # drops repeats
     for launch in launch_by_type.values():
         name = launch.instance_type
         family, _, size = name.partition(".")
         if has_unknown_credits(name):
             yield f"{name} is burstable: Joinery knows neither its CPU baseline nor the price of extra CPU"
 
+        # The table is by size alone, so it also has a value for m5.large. The family is checked below.
         baseline_percent = t2_baseline_percent(name) or BASELINE_PERCENT_BY_SIZE.get(size)
         class_types = snapshot.instance_types.get(launch.draft.node_class, ())
         instance_type = next((candidate for candidate in class_types if candidate.name == name), None)
@@ -156,7 +158,7 @@ def burstable_notes(snapshot: Snapshot, launches: Iterable[Launch]) -> Iterator[
         # By default a t2 is throttled when its credits are spent, while the later families pay for more.
         if family == "t2":
             yield f"{name} is burstable: without CPU credits, it is throttled to {baseline_percent:g}% of its CPUs"
-        elif family in SURPLUS_NANO_USD:
+        elif family in SURPLUS_NANO_USD:  # the price of one vCPU-hour above the baseline
             vcpus_above_baseline = instance_type.capacity.cpu_milli / 1000 * (1 - baseline_percent / 100)
             full_load_price = launch.price_nano_usd + round(vcpus_above_baseline * SURPLUS_NANO_USD[family])
             yield (

@@ -100,8 +100,8 @@ def render(snapshot: Snapshot, plan: Plan, *, colour: bool = False) -> str:
 def format_hourly_price(nano_usd: int, *, sign: bool = False) -> str:
     """Format an hourly price in dollars, such as ``$0.104/h``.
 
-    Uses three decimals, or more if they are needed to show two significant digits. With ``sign``, zero and positive
-    amounts get a plus sign.
+    Uses three decimals, or more if they are needed to show two significant digits, as in ``$0.0042/h``. With ``sign``,
+    zero and positive amounts get a plus sign.
     """
     amount = nano_usd_to_dollars(abs(nano_usd))
     decimals = 3
@@ -242,7 +242,7 @@ def _request_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
         return []
     rows = []
     for progress in request_progress(ClusterState.of(snapshot), plan.placements, plan.scheduling_failures):
-        if progress.is_decided or not progress.has_ended:
+        if progress.is_decided or not progress.has_ended:  # ``is_decided``: this very plan has set its state
             sign, verb = _REQUEST_VERBS[progress.state]
             rows.append(Row(sign, verb, f"ProvisioningRequest {progress.request.key}", reason=progress.reason.message))
     return rows
@@ -257,7 +257,7 @@ def _blocked_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
     unconsolidatable = {blocked.node for blocked in plan.in_process_state.unconsolidatable}
     summarized_nodes = unconsolidatable if len(unconsolidatable) > MAX_UNCONSOLIDATABLE_ROWS else set()
 
-    pool_by_name: dict[str | None, str] = {}
+    pool_by_name: dict[str | None, str] = {}  # by the name of a node, or of its NodeClaim
     for claim in snapshot.claims:
         for name in (claim.node_name, claim.name):
             pool_by_name[name] = str(claim.pool or "")
@@ -312,7 +312,7 @@ def _pods_text(pods: Iterable[PodKey]) -> str:
 
 
 def table(rows: Sequence[Row], *, colour: bool) -> list[str]:
-    """Return the rows as lines with aligned columns. The reason, which may be long, comes last and is never cut."""
+    """Return one line per row, with aligned columns. The reason, which may be long, comes last and is never cut."""
     padded_columns = range(len(Row._fields) - 1)  # all but the reason
     widths = [max((len(row[column]) for row in rows), default=0) for column in padded_columns]
     lines = []

@@ -34,6 +34,7 @@ _OUTCOME_EXPLANATIONS: Final = {
     PodOutcome.HANDED_OVER: "its replacement pod serves before the old pod stops",
     PodOutcome.IN_TURN: "its replicas are evicted gradually",
 }
+"""The legend, in its order. An outcome without an entry appears in the table unexplained."""
 
 
 class DowntimeGroup(NamedTuple):
@@ -218,7 +219,7 @@ def _effect_text(effect: MoveEffect, *, with_advice: bool) -> str:
 def _data_text(assessment: WorkloadAssessment, evidence: str) -> str:
     """Return where the workload's data is, followed by the ``evidence`` for that and by advice."""
     data = assessment.data
-    if data is DataLocation.UNKNOWN and assessment.data_advice:
+    if data is DataLocation.UNKNOWN and assessment.data_advice:  # no advice means that do-not-disrupt is set already
         return _UNSEEN_DATA
 
     advice = ""

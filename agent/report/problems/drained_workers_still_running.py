@@ -48,6 +48,7 @@ def find_drained_worker_problems(snapshot: Snapshot, fleet_nodes: Iterable[Fleet
     """Yield up to three problems: for the drained workers that still run, that are kept on purpose, and that are off.
 
     Each covers all workers of its group, so that a team gets one warning. Only the first can need action.
+    ``fleet_nodes`` must have a row for every drained worker.
     """
     drained_nodes = sorted(filter(is_drained_fixed_worker, snapshot.nodes), key=lambda node: node.name)
     if not drained_nodes:
@@ -89,6 +90,7 @@ def _running_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: 
         f"to keep {pronoun} for rollback, without a warning: "
         f"{protect_nodes(*_names_for_command(nodes))}"
     )
+    # `joinery cost` shows the first command in this message as the next one to run (``advice_text._next_command``).
     return Problem("Cluster", snapshot.cluster.name, "MachinesEmptied", message, title, handled=are_all_recent)
 
 

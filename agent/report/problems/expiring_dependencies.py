@@ -2,6 +2,8 @@
 
 These are the API server's certificate, and the subnets and security groups that an EC2NodeClass selects by ID. The
 daemon's background jobs do the checks. This module builds the ``Problem`` that `joinery status` and the alerts show.
+
+`joinery check` splits these messages at their last "; " into a finding and its fix, so the advice must come last.
 """
 
 from collections.abc import Sequence

@@ -70,7 +70,7 @@ def _disk_or_pid_eviction_problems(cluster: ClusterState, plan: Plan) -> Iterato
 
 
 def _eviction_advice(cluster: ClusterState, eviction: KubeletEviction) -> str:
-    if "resource: pids" in eviction.message or "PIDPressure" in eviction.message:
+    if "resource: pids" in eviction.message or "PIDPressure" in eviction.message:  # the kubelet's own wording
         return "limit the processes of each pod (podPidsLimit of the kubelet)"
     # A fixed worker is a node that Joinery did not launch, so it has no EC2NodeClass.
     is_fixed_worker = any(node.name == eviction.node and node.is_fixed for node in cluster.snapshot.nodes)
@@ -99,7 +99,7 @@ def _unschedulable_daemonset_problems(cluster: ClusterState) -> Iterator[Problem
         claim = cluster.claim_of(node.name)
         if claim is None or claim.is_being_removed:
             continue
-        if not pod.requests.fits_in(free_capacity_of(cluster, node)):
+        if not pod.requests.fits_in(free_capacity_of(cluster, node)):  # otherwise it is pending for another reason
             nodes_and_pods_by_daemonset[pod.owner_uid].append((node.name, pod))
 
     for _, nodes_and_pods in sorted(nodes_and_pods_by_daemonset.items()):
@@ -109,7 +109,7 @@ def _unschedulable_daemonset_problems(cluster: ClusterState) -> Iterator[Problem
 
 def _target_node_name(pod: Pod) -> str:
     """Return the node to which the DaemonSet controller has tied the pod by a node affinity, or "" if there is none."""
-    first_term = next(iter(pod.affinity_terms), ())
+    first_term = next(iter(pod.affinity_terms), ())  # the controller writes a single term
     return single_required_value(first_term, names.HOSTNAME) or ""
 
 

@@ -40,5 +40,5 @@ def metrics_unreadable_problem(error: str) -> Problem:
         f"{title}: {quote_output(error)}; meanwhile, Joinery uses the pods' requests and known peak usage; "
         "to see why: `kubectl describe apiservice v1beta1.metrics.k8s.io`"
     )
-    # `handled` raises no alert. A NodePool that has no nodes outside its opening hours stops metrics-server too.
+    # This raises no alert (``handled``), because metrics-server also stops whenever its NodePool shuts down at night.
     return Problem("Cluster", "metrics", "MetricsUnreadable", message, title, handled=True)

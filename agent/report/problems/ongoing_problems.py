@@ -48,7 +48,10 @@ class OngoingProblems:
         """Whether this process has had a cycle in which it knew EC2's instances and could plan launches."""
 
     def carry_over(self, snapshot: Snapshot, plan: Plan) -> Plan:
-        """Remember the plan's findings, and return the plan with the earlier ones that it has not resolved."""
+        """Remember the plan's findings, and return the plan with the earlier ones that it has not resolved.
+
+        Call it for every cycle, in order. A finding that is carried over keeps the gaps of the cycle that produced it.
+        """
         if snapshot.provision and snapshot.instances is not None:
             self.has_decided = True
 
@@ -79,7 +82,10 @@ class OngoingProblems:
 
 
 def _key(finding: _Finding) -> _FindingKey:
-    """Return what identifies the finding from one cycle to the next, even if its message changes."""
+    """Return what identifies the finding from one cycle to the next, even if its message changes.
+
+    The keys of the three types differ in length, so they never collide.
+    """
     match finding:
         case SchedulingFailure():
             return (finding.pod,)
@@ -190,7 +196,7 @@ class _Cycle:
             "NodePool": (pool.meta for pool in snapshot.pools),
             "EC2NodeClass": (node_class.meta for node_class in snapshot.classes),
         }
-        uids = {}
+        uids: dict[tuple[str, str], str] = {}
         for kind, metas in metas_by_kind.items():
             for meta in metas:
                 uids[kind, meta.name] = meta.uid

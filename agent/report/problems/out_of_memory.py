@@ -7,7 +7,11 @@ pod that has grown, and Kubernetes does not say what to change. So this module b
 2. for the workloads that exceed their requests most: the request to set or, for a memory leak, what the leak costs;
 3. what Joinery does about it.
 
-Workloads are identified by their ``workload_key``, which begins with their kind.
+Workloads are identified by their ``workload_key``, which begins with their kind: ``DaemonSet kube-system/agent``.
+
+``out_of_memory_pods``, in the in-process state, has the workloads for which Joinery reserves capacity elsewhere, each
+with (when its pod was last seen on the full node, that pod). The plan has that state as of the end of this cycle, so
+it replaces the snapshot's wherever ``core`` is asked.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -87,7 +91,7 @@ def find_out_of_memory_problems(cluster: ClusterState, plan: Plan) -> Iterator[P
     node_names = {victim.node for victim in victims}
     title = f"memory ran out on {format_node_and_others(latest.node, len(node_names) - 1)}"
     if prices_by_leak:
-        worst_leak = next(iter(prices_by_leak))
+        worst_leak = next(iter(prices_by_leak))  # it was filled in the order of ``culprits``, the worst first
         title += f", probably from a leak in {worst_leak}"
 
     # Merged by NodeClaim, so that a node with two leaks counts once.
@@ -111,6 +115,7 @@ def _describe_victims(snapshot: Snapshot, victims: Sequence[KubeletEviction]) ->
 
 def _unresolved_victims(snapshot: Snapshot, plan: Plan) -> list[KubeletEviction]:
     """Return the recent victims, oldest first, without those whose cause a deploy has fixed."""
+    # The latest victim may be an hour old, and the message also counts those of the hour before.
     cutoff = snapshot.now - 2 * EVICTION_SERIES_WINDOW
     victims = [
         victim
@@ -134,6 +139,7 @@ def _has_corrected_resources(victim: KubeletEviction, current_pods: Sequence[Pod
     request_bytes = max(pod.requested_bytes for pod in current_pods)
     if request_bytes > victim.requested_bytes and request_bytes >= victim.used_bytes:
         return True
+    # With a limit below what the victim used, the pod is killed before it can exhaust the node again.
     has_new_limit = not victim.limit_bytes and all(pod.limit_bytes for pod in current_pods)
     return has_new_limit and current_pods[0].limit_bytes < victim.used_bytes
 
@@ -156,7 +162,7 @@ def _workloads_above_request(cluster: ClusterState, victims: Sequence[KubeletEvi
 
     # The kernel prefers to kill pods without a request, whichever pod has grown. So the other pods on the latest
     # victim's node are suspects too, if they exceed their requests by more than that victim did.
-    latest_excess_bytes = suspects[-1].excess_bytes
+    latest_excess_bytes = suspects[-1].excess_bytes  # ``victims`` is oldest first, and must not be empty
     for pod in cluster.pods_by_node.get(NodeName(victims[-1].node), ()):
         used_bytes = snapshot.used_memory.get(pod.key, 0)
         if used_bytes - pod.requested_bytes > latest_excess_bytes:

@@ -27,7 +27,7 @@ from agent.model.user_messages import quote_output, shell_quote
 from agent.report.status_document import Problem
 
 PODS_CANNOT_START_CODE: Final = "PodsCannotStart"
-"""The code of every problem that ``build_node_problem`` builds."""
+"""The code of every problem that ``build_node_problem`` builds, even one about evictions, memory or an unready node."""
 SLOW_START_TIMEOUT: Final = timedelta(minutes=10)
 """How long a pod may wait on its node without an error from the kubelet. A large image takes minutes."""
 READY_GRACE_PERIOD: Final = timedelta(minutes=3)
@@ -69,7 +69,8 @@ def find_pod_start_problems(cluster: ClusterState, plan: Plan) -> Iterator[Probl
         if failing.pod.owner_uid in halted_owner_uids:
             continue  # the warning MoveHalted already gives the same error, and how to roll back
         owner = top_owner(cluster.snapshot, failing.pod)
-        # If the pod works nowhere, the cause may lie in its workload. That topic spares the workload a second message.
+        # If the pod works nowhere, the cause may lie in its workload. The topic then names the workload, not the pool,
+        # so that it is the same if Joinery later stops launching nodes for that workload (see below).
         may_be_workload_error = has_start_error(failing.pod) and not failing.working_node
         subject = owner if may_be_workload_error else pool_name_of_node(cluster, failing.node_name)
         topic = f"pods fail/{subject}"
@@ -83,6 +84,7 @@ def find_pod_start_problems(cluster: ClusterState, plan: Plan) -> Iterator[Probl
         topic = topic_by_owner.get(owner, f"pods fail/{owner}")
         yield Problem("Workload", name, failing_workloads.WORKLOAD_FAILS_CODE, message, title, topic=topic)
 
+    # There is one failing pod for each node, sorted by node name, so ``others`` counts nodes.
     for topic, (first, *others) in sorted(failures_by_topic.items()):
         if not first.working_node and top_owner(cluster.snapshot, first.pod) in rejected_workloads:
             continue  # reported above, as a problem of the workload
@@ -118,7 +120,7 @@ def describe_failing_daemonset(cluster: ClusterState, node: Node) -> str:
     Other pods may depend on that DaemonSet, so it can be why they do not start.
     """
     daemon_pods = (pod for pod in cluster.pods_by_node.get(node.name, ()) if pod.is_daemonset_pod)
-    for pod in sorted(daemon_pods, key=lambda pod: (not _has_error(pod), pod.key)):
+    for pod in sorted(daemon_pods, key=lambda pod: (not _has_error(pod), pod.key)):  # those with an error first
         # With this timeout, a pod that is only slow to start never counts as failing.
         if error := describe_pod_failure(pod, cluster.snapshot.now, timedelta.max):
             daemonset = f"{pod.meta.namespace}/{daemonset_name(cluster, pod)}"
@@ -149,7 +151,7 @@ def _owners_with_halted_move(cluster: ClusterState, plan: Plan) -> set[str]:
 
 def _workloads_denied_new_nodes(cluster: ClusterState, plan: Plan) -> dict[TopOwner, str]:
     """Return the plan's message for each workload that gets no new nodes because its pods keep failing."""
-    message_by_pod = {}
+    message_by_pod: dict[str, str] = {}
     for scheduling_failure in plan.scheduling_failures:
         for _, reason in scheduling_failure.reasons:
             if reason.code == failing_workloads.WORKLOAD_FAILS_CODE:
@@ -199,7 +201,7 @@ def _blame_on_node(cluster: ClusterState, node: Node, pod: Pod) -> _FailingPod |
     if pod.is_mirror or is_daemon_on_fixed_worker or is_crashed_task:
         return None
 
-    working = cluster.once(_index_working_pods)
+    working = cluster.once(_index_working_pods)  # computed once for each snapshot
     if working_nodes := working.nodes_by_revision.get(revision_of(pod)):
         if node.name in working_nodes:
             return None

@@ -55,7 +55,7 @@ def find_unready_node_problems(cluster: ClusterState, plan: Plan) -> Iterator[Pr
             continue
         is_control_plane = names.CONTROL_PLANE in node.meta.labels
         if is_control_plane:
-            yield _control_plane_problem(cluster, node)
+            yield _control_plane_problem(cluster, node)  # and go on, because pods may be stuck on it too
 
         claim = cluster.claim_of(node.name)
         is_starting_or_deleted = claim is not None and (
@@ -92,7 +92,8 @@ def _not_ready_problem(cluster: ClusterState, group: str, code: str, nodes: Sequ
     node = min(nodes, key=lambda node: node.name)
     verb = "is" if len(nodes) == 1 else "are"
     title = f"node {format_node_and_others(node.name, len(nodes) - 1)} {verb} not ready"
-    # No pod counts as stuck yet, but the message already names those that cannot start elsewhere.
+    # No pod counts as stuck yet, but the message already names the stateful ones, which cannot start elsewhere. This
+    # selects only those because ``STATEFUL_POD_STUCK_AFTER`` is less than ``STATELESS_POD_STUCK_AFTER``.
     stateful_pods = _stuck_pods(cluster, node, unready_for=STATEFUL_POD_STUCK_AFTER)
     details = _state_and_advice(cluster, node, stateful_pods)
     problem = build_node_problem(cluster, node.name, title, details, topic=f"not ready/{group}")
@@ -150,7 +151,7 @@ def _state_and_advice(cluster: ClusterState, node: Node, stuck_pods: Sequence[Po
         state += f", and pod {example.key}{and_more} cannot start elsewhere meanwhile"
     parts = [state, _reboot_advice(cluster, node)]
 
-    claim = cluster.claim_of(node.name)
+    claim = cluster.claim_of(node.name)  # None for a fixed node
     if claim is None and stuck_pods:
         command = (
             f"`kubectl taint node {shell_quote(node.name)} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`"

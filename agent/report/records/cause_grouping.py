@@ -55,7 +55,10 @@ def prominent_causes(amounts: Mapping[Cause, float]) -> set[Cause]:
 
 
 def summarize_causes(costs: Mapping[Cause, float], limit: int) -> dict[Cause, float]:
-    """Return the ``limit`` largest causes or namespace groups, followed by ``OTHERS`` if there are more."""
+    """Return the ``limit`` largest causes or namespace groups, followed by ``OTHERS`` if there are more.
+
+    ``costs`` must not have the key ``OTHERS`` itself, whose amount could be overwritten.
+    """
     grouped = grouped_by_namespace(costs, named=prominent_causes(costs))
     ranked = largest_first(grouped)
     summary = {cause: grouped[cause] for cause in ranked[:limit]}

@@ -126,6 +126,7 @@ class DemandRecorder:
         if is_full_state:
             self._restart_numbering(snapshot)
 
+        # This uses up pod and shape numbers before the line is written. After a failed write, they are all reset.
         pod_entry, pod_states = self._number_and_diff_pods(snapshot)
         ready_fixed_nodes = _ready_fixed_nodes(snapshot)
         daemonsets = tuple(_anonymous_daemonset(daemonset, self._selected_keys) for daemonset in snapshot.daemonsets)
@@ -165,8 +166,8 @@ class DemandRecorder:
         # Shapes need only the cluster's Services and workloads, so its pods need not be indexed.
         cluster = ClusterState.of(msgspec.structs.replace(snapshot, pods=()))
         new_shapes: list[Pod] = []
-        created = []
-        started = []
+        created: list[tuple[int, int, datetime]] = []
+        started: list[tuple[int, datetime]] = []
         pod_states: _PodStates = {}
         for pod in snapshot.pods:
             if pod.is_tied_to_node or pod.is_finished:
@@ -391,7 +392,8 @@ def read_demand(path: Path, since: datetime | None = None) -> RecordedDemand | N
 def _with_future_times_corrected(entries: list[DemandLine]) -> list[DemandLine]:
     """Return the entries, where each that is dated after the last one gets the time of the entry that follows it.
 
-    Such a line comes from a clock that was ahead. It cannot be dropped or moved, because later lines build on it.
+    For example, the hours 1, 9, 2, 3 become 1, 2, 2, 3. Such a line comes from a clock that was ahead. It cannot be
+    dropped or moved, because later lines build on it.
     """
     corrected = list(entries)
     for index in reversed(range(len(entries) - 1)):
@@ -401,7 +403,11 @@ def _with_future_times_corrected(entries: list[DemandLine]) -> list[DemandLine]:
 
 
 def _pod_lifetimes(entries: Iterable[DemandLine]) -> Iterator[PodLifetime]:
-    """Yield one ``PodLifetime`` per recorded pod, with the times when the pod was created, got a node and ended."""
+    """Yield one ``PodLifetime`` per recorded pod, with the times when the pod was created, got a node and ended.
+
+    ``entries`` must begin with a full state. Each full state lists the live pods again, under new numbers. Such a pod
+    is yielded only once, as it was last listed; one that is no longer listed has ended.
+    """
     shapes_by_json: dict[bytes, Pod] = {}
     shapes: list[Pod] = []
     live_pods: dict[int, PodLifetime] = {}

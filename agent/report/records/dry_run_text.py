@@ -75,7 +75,7 @@ def _launch_lines(periods: tuple[DryRunPeriod, ...]) -> list[str]:
 
     peak_nano_usd_per_hour = 0
     for (instance_type, capacity_type, pool), group in sorted(groups.items()):
-        price_nano_usd = group[0].what.price_nano_usd
+        price_nano_usd = group[0].what.price_nano_usd  # spot prices within a group may differ; totals use each one's
         peak_nano_usd_per_hour += _peak_node_count(group) * price_nano_usd
         ongoing_count = sum(1 for period in group if period.lasts)
         ongoing_note = f"; {ongoing_count} still needed" if ongoing_count else ""
@@ -133,6 +133,7 @@ def build_dry_run_json(totals: DryRunTotals) -> Json:
 
 
 def _period_json(period: DryRunPeriod) -> dict[str, object]:
+    # Every field of ``DryRunLaunch`` or ``DryRunRemoval`` becomes a key that users' programs read.
     node_fields: dict[str, object] = msgspec.to_builtins(period.what)
     del node_fields["priceNanoUsd"]
     return node_fields | {
