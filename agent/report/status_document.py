@@ -4,6 +4,8 @@ The classes define its JSON (docs/reference/json.md), with ``StatusDocument`` at
 renamed or dropped. Money is in US dollars at list price, CPU is in cores, and memory and storage are in bytes. The
 functions derive the list of problems and the headline from a document, so that all outputs agree on them.
 
+In the names of classes, *Fleet* means all nodes of the cluster, not an EC2 Fleet. The fields ``trouble`` hold problems.
+
 A *fixed* node is one that Joinery did not launch. A *baked image* is an AMI that Joinery has prepared from an
 EC2NodeClass's base image, so that nodes start faster. A *builder* is the instance that prepares it.
 
@@ -174,6 +176,7 @@ class FleetPool(_Part, frozen=True):
     replicas: int | None = None
     """How many nodes a static pool keeps; None for other pools."""
     ready: int = 0
+    """The number of nodes that are neither being launched nor being removed, even if they are NotReady."""
     coming: int = 0
     """The number of nodes that are being launched."""
     going: int = 0
@@ -223,7 +226,7 @@ class PendingPod(_Part, frozen=True):
     cpu: float = 0
     memory: float = 0
     code: str = ""
-    """Why it is unschedulable, as a code for programs."""
+    """Why it is unschedulable, as a code for programs; otherwise empty. A Waiting pod can have one too."""
     workload: str = ""
     """``namespace/name`` of its Deployment or other owner, or its own if it has none."""
     reasons: tuple[PoolReason, ...] = ()
@@ -369,7 +372,10 @@ class DaemonStatus(_Part, frozen=True):
     token_expires_at: datetime | None = None
     """When the newest bootstrap token expires."""
     faults: tuple[str, ...] = ()
-    """One message for each source that it cannot read now."""
+    """One message for each source that it cannot read now, as "SOURCE cannot be read: ERROR".
+
+    The part before the colon becomes a problem's title and topic, which is compared with ``API_UNREADABLE``.
+    """
     is_denied: bool = False
     """Whether AWS denies it even the list of instances, for lack of permissions or credentials."""
     stuck: str = ""
@@ -428,6 +434,7 @@ class StatusDocument(_Part, frozen=True):
     pending_pods: tuple[PendingPod, ...] = ()
     provisioning_requests: tuple[OpenProvisioningRequest, ...] = ()
     trouble: tuple[Problem, ...] = ()
+    """Includes the handled problems, and lacks those that ``problems_needing_attention`` derives from other fields."""
     plan: tuple[PlanItem, ...] = ()
     changes: tuple[NodeChange, ...] = ()
     """The launches and removals of the last day, newest first."""
@@ -467,40 +474,40 @@ DAEMON_PROBLEM_KINDS: Final = frozenset({"Daemon", "Lease"})
 """The kinds of problems that a daemon knows of even if it is not the leader, or cannot read the cluster."""
 
 
-def problems_needing_attention(fleet: StatusDocument) -> tuple[Problem, ...]:
+def problems_needing_attention(status: StatusDocument) -> tuple[Problem, ...]:
     """Return all problems that need the user's attention, most important first.
 
     This is the one list behind the headline, the page, the webhook and the metric ``trouble``. It adds a pause,
-    unreadable sources and unschedulable pods to ``fleet.trouble``.
+    unreadable sources and unschedulable pods to ``status.trouble``.
     """
-    problems = [*_pause_problems(fleet), *_unreadable_source_problems(fleet)]
+    problems = [*_pause_problems(status), *_unreadable_source_problems(status)]
     listed_titles = {problem.title for problem in problems}
-    problems += [problem for problem in fleet.trouble if not problem.handled and problem.title not in listed_titles]
+    problems += [problem for problem in status.trouble if not problem.handled and problem.title not in listed_titles]
 
-    if _is_awaiting_permissions(fleet):
+    if _is_awaiting_permissions(status):
         # These are expected in a new installation. ``remaining_setup_steps`` reports them instead.
         problems = [problem for problem in problems if not _follows_from_missing_permissions(problem)]
 
-    daemon_problem = find_stalled_daemon_problem(fleet.daemon) if fleet.daemon is not None else None
+    daemon_problem = find_stalled_daemon_problem(status.daemon) if status.daemon is not None else None
     if daemon_problem is not None:
         # This problem covers all that the daemon cannot read. The problems of its last decision remain, because
         # nothing has resolved them.
         remaining = [problem for problem in problems if problem.code not in {"Unreadable", JOB_FAILING}]
         problems = [daemon_problem, *remaining]
 
-    return (*problems, *_unschedulable_pod_problems(fleet, problems), *_provisioning_request_problems(fleet))
+    return (*problems, *_unschedulable_pod_problems(status, problems), *_provisioning_request_problems(status))
 
 
 def _follows_from_missing_permissions(problem: Problem) -> bool:
     return problem.code in _MISSING_PERMISSION_CODES and problem.title != API_UNREADABLE
 
 
-def remaining_setup_steps(fleet: StatusDocument) -> list[Problem]:
+def remaining_setup_steps(status: StatusDocument) -> list[Problem]:
     """Return what a new installation still lacks, in the order of setup: permissions in AWS, then a NodePool."""
-    steps = [problem for problem in fleet.trouble if problem.code == NO_POOL]
-    if not _is_awaiting_permissions(fleet):
+    steps = [problem for problem in status.trouble if problem.code == NO_POOL]
+    if not _is_awaiting_permissions(status):
         return steps
-    denial = next(_unreadable_source_problems(fleet), None)
+    denial = next(_unreadable_source_problems(status), None)
     if denial is None:
         return steps
     title = "the daemon has no AWS permissions yet"
@@ -508,17 +515,17 @@ def remaining_setup_steps(fleet: StatusDocument) -> list[Problem]:
     return [permissions_step, *steps]
 
 
-def drained_worker_notes(fleet: StatusDocument) -> list[Problem]:
+def drained_worker_notes(status: StatusDocument) -> list[Problem]:
     """Return the notes about drained fixed nodes that need no action yet. They are shown next to the cost."""
-    return [problem for problem in fleet.trouble if problem.handled and problem.code in DRAINED_WORKER_CODES]
+    return [problem for problem in status.trouble if problem.handled and problem.code in DRAINED_WORKER_CODES]
 
 
-def _is_awaiting_permissions(fleet: StatusDocument) -> bool:
+def _is_awaiting_permissions(status: StatusDocument) -> bool:
     """Return whether AWS denies access to a daemon that has no NodePool and no NodeClaim, as in a new installation."""
-    if fleet.daemon is None or not fleet.daemon.is_denied:
+    if status.daemon is None or not status.daemon.is_denied:
         return False
-    has_no_pool = any(problem.code == NO_POOL for problem in fleet.trouble)
-    return has_no_pool and not any(node.node_claim for node in fleet.nodes)
+    has_no_pool = any(problem.code == NO_POOL for problem in status.trouble)
+    return has_no_pool and not any(node.node_claim for node in status.nodes)
 
 
 def find_stalled_daemon_problem(daemon: DaemonStatus) -> Problem | None:
@@ -541,12 +548,12 @@ def find_stalled_daemon_problem(daemon: DaemonStatus) -> Problem | None:
     return Problem("Daemon", "cycle", code, message, title=title, topic=DAEMON_DOWN)
 
 
-def status_and_headline(fleet: StatusDocument) -> tuple[bool, str]:
+def status_and_headline(status: StatusDocument) -> tuple[bool, str]:
     """Return whether all is well, and the status headline, which names up to ``MAX_LISTED_PROBLEMS`` problems."""
-    problem_groups = group_problems_by_code(problems_needing_attention(fleet))
+    problem_groups = group_problems_by_code(problems_needing_attention(status))
     titles = list(dict.fromkeys(shared_title(group) for group in problem_groups))
     if not titles:
-        steps = remaining_setup_steps(fleet)
+        steps = remaining_setup_steps(status)
         if steps:
             return True, _capitalize(steps[0].title)
         return True, "All is well"
@@ -629,6 +636,7 @@ def _to_user_message(problem: Problem) -> UserMessage:
     title = problem.title
     if problem.code == "PodsRefused":
         # That title counts the pods of all workloads, while the start of the message names only this workload's.
+        # This relies on the message's format in ``_unschedulable_pod_problems``.
         title = problem.message.partition(": ")[0]
     text = problem.message if title else _message_with_object(problem)
     return UserMessage.of(text, title=title, level="fail")
@@ -660,29 +668,29 @@ def group_name(pods: list[PendingPod]) -> str:
     return f"{pods[0].name} (+{len(pods) - 1})" if len(pods) > 1 else pods[0].name
 
 
-def _pause_problems(fleet: StatusDocument) -> Iterator[Problem]:
-    if fleet.paused:
+def _pause_problems(status: StatusDocument) -> Iterator[Problem]:
+    if status.paused:
         title = "paused: no more nodes are launched or disrupted until joinery resume"
-        yield Problem("Cluster", fleet.cluster, "Paused", f"{title}; to continue: `joinery resume`", title=title)
+        yield Problem("Cluster", status.cluster, "Paused", f"{title}; to continue: `joinery resume`", title=title)
 
 
-def _unreadable_source_problems(fleet: StatusDocument) -> Iterator[Problem]:
-    if fleet.daemon is None:
+def _unreadable_source_problems(status: StatusDocument) -> Iterator[Problem]:
+    if status.daemon is None:
         return
-    for error in fleet.daemon.faults:
+    for error in status.daemon.faults:
         title = error.partition(":")[0]
         message = f"{error}; to test the daemon's access: `joinery check`"
         yield Problem("Daemon", title, "Unreadable", message, title=title, topic=title)
 
 
-def _unschedulable_pod_problems(fleet: StatusDocument, reported: Iterable[Problem]) -> Iterator[Problem]:
+def _unschedulable_pod_problems(status: StatusDocument, reported: Iterable[Problem]) -> Iterator[Problem]:
     """Yield a problem for each workload and reason for which pods get no node.
 
     A pod is skipped if its code is that of a ``reported`` problem, which is then the cause. The title still counts
     such pods, so that it agrees with the list of pending pods.
     """
     reported_codes = {problem.code for problem in reported}
-    stuck_pods = [pod for pod in fleet.pending_pods if _pod_needs_attention(pod, fleet.at)]
+    stuck_pods = [pod for pod in status.pending_pods if _pod_needs_attention(pod, status.at)]
     subject = f"pod {stuck_pods[0].name}" if len(stuck_pods) == 1 else f"{len(stuck_pods)} pods"
     title = f"{subject} cannot get a node"
 
@@ -711,8 +719,8 @@ def _pod_needs_attention(pod: PendingPod, now: datetime) -> bool:
     return bool(pod.code) and pod.waited(now) >= LONG_WAIT
 
 
-def _provisioning_request_problems(fleet: StatusDocument) -> Iterator[Problem]:
-    for request in fleet.provisioning_requests:
+def _provisioning_request_problems(status: StatusDocument) -> Iterator[Problem]:
+    for request in status.provisioning_requests:
         if request.state == "Refused":
             title = f"ProvisioningRequest {request.name} cannot get nodes"
             message = f"{title}: {request.message}"

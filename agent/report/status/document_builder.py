@@ -76,7 +76,7 @@ def build_status_document(
     prices: _OnDemandPrices = {
         (instance_type, _ANY_ZONE): price for instance_type, price in fallback_prices.on_demand.items()
     }
-    prices |= snapshot_prices
+    prices |= snapshot_prices  # these win, and the fallback prices only fill the gaps
 
     memory_tainted = {node.name for node in snapshot.nodes if node.has_memory_full_taint}
     rows = tuple(
@@ -88,6 +88,7 @@ def build_status_document(
 
     costs = _fleet_costs(cluster, rows, prices)
     estimated_count = _count_nodes_without_regional_price(snapshot, rows, snapshot_prices)
+    # Such nodes have a bundled price. That is an estimate only if it is another region's, which ``exact`` says.
     if estimated_count and not fallback_prices.exact:
         costs = replace(costs, estimated_nodes=estimated_count, prices_of=load_bundled_catalog().region)
 
@@ -183,18 +184,19 @@ def _node_rows(cluster: ClusterState, plan: Plan, prices: _OnDemandPrices) -> It
     }
     remarks = _remarks_by_node(cluster, plan)
 
-    listed_names: set[str] = set()
+    listed_names: set[str] = set()  # the Nodes that have a row, and so must not be listed again as fixed nodes
     for claim in snapshot.claims:
         node = cluster.node_of(claim)
         if node is not None:
             listed_names.add(node.name)
         yield _claim_row(cluster, claim, node, removal_reasons.get(claim.name, ""), remarks, prices)
 
-    # By default, a node's name is the ID of its instance.
+    # An orphan's Node is recognized by its name, which by default is the ID of its instance.
     for instance_id in plan.in_process_state.orphans:
         instance = cluster.instances_by_id.get(instance_id)
         if instance is not None and instance.alive and instance_id not in listed_names:
             listed_names.add(instance_id)
+            # ``stored.instances`` lists the orphans that are left alone until the user sweeps or adopts them.
             yield _orphan_row(instance, prices, awaits_approval=instance_id in plan.stored.instances)
 
     yield from image_baking.builder_nodes(
@@ -332,12 +334,15 @@ def _claim_reason(cluster: ClusterState, claim: NodeClaim, phase: str, removal_r
 
 
 def _phase(cluster: ClusterState, claim: NodeClaim, node: Node | None) -> tuple[str, datetime | None]:
-    """Return the phase of a NodeClaim's node, such as Joining or Draining, and when it began (None if unknown)."""
+    """Return the phase of a NodeClaim's node, such as Joining or Draining, and when it began (None if unknown).
+
+    Users' programs read these names. A new phase may also belong in ``doc.LAUNCH_PHASES`` or ``doc.REMOVAL_PHASES``.
+    """
     if claim.meta.deleted_at is not None:
         instance = cluster.instance_of_claim(claim)
         is_draining = node is not None and (instance is None or instance.alive)
         return ("Draining" if is_draining else "Terminating"), claim.meta.deleted_at
-    if claim.is_being_removed:
+    if claim.is_being_removed:  # its disruption has begun, but it is not deleted yet
         awaits_replacements = bool(replacement_names_of(claim))
         return ("Replacing" if awaits_replacements else "Draining"), _condition_time(claim, "DisruptionReason")
 
@@ -485,7 +490,7 @@ def _total_resources(resources_of_nodes: Iterable[dict[str, doc.ResourceUsage]])
 def cost_weight(cpu: float, memory: float) -> float:
     """Convert CPU (in cores) and memory (in bytes) to one number, for splitting a node's price among its pods.
 
-    ``GIB_PER_CORE`` GiB of memory count as one core, because they cost the same.
+    ``GIB_PER_CORE`` GiB of memory count as one core, because they cost the same. So 2 cores and 18 GiB give 4.
     """
     return cpu + memory / (GIB_PER_CORE * 1024**3)
 
@@ -594,16 +599,16 @@ def _pool_rows(cluster: ClusterState, rows: Iterable[doc.FleetNode]) -> Iterator
     budgets = BudgetTracker(cluster)
     for pool in sorted(cluster.snapshot.pools, key=lambda pool: (-pool.weight, pool.name)):
         pool_rows = rows_by_pool[pool.name]
-        terminating_count = sum(row.phase in doc.REMOVAL_PHASES for row in pool_rows)
-        starting_count = sum(row.phase in doc.LAUNCH_PHASES for row in pool_rows)
-        nodes_against_limit = len(pool_rows) - terminating_count + test_node_counts[pool.name]
+        removing_count = sum(row.phase in doc.REMOVAL_PHASES for row in pool_rows)
+        launching_count = sum(row.phase in doc.LAUNCH_PHASES for row in pool_rows)
+        nodes_against_limit = len(pool_rows) - removing_count + test_node_counts[pool.name]
         yield doc.FleetPool(
             name=pool.name,
             weight=pool.weight,
             replicas=pool.replicas,
-            ready=len(pool_rows) - terminating_count - starting_count,
-            coming=starting_count,
-            going=terminating_count,
+            ready=len(pool_rows) - removing_count - launching_count,  # also NotReady and Cordoned
+            coming=launching_count,
+            going=removing_count,
             price_per_hour=_total_cost(pool_rows),
             idle_per_hour=_total_idle_cost(pool_rows),
             resources=_total_resources(row.resources for row in pool_rows if _is_in_use(cluster, row)),
@@ -688,8 +693,8 @@ def _plan_items(plan: Plan, test_node_names: Container[str]) -> Iterator[doc.Pla
         )
 
     # It is routine for consolidation to find nothing cheaper for a node, so only `joinery explain` shows that.
-    well_packed = {(blocked.node, blocked.reason) for blocked in plan.in_process_state.unconsolidatable}
+    unconsolidatable = {(blocked.node, blocked.reason) for blocked in plan.in_process_state.unconsolidatable}
     for blocked in plan.blocked:
-        if (blocked.node, blocked.reason) not in well_packed and blocked.node not in test_node_names:
+        if (blocked.node, blocked.reason) not in unconsolidatable and blocked.node not in test_node_names:
             message = describe_blocked_disruption(blocked.reason, blocked.message)
             yield doc.PlanItem("keep", blocked.node, node_pool="", price_per_hour=0, message=message)

@@ -6,6 +6,9 @@ Kubernetes only says that such a pod is Pending. The plan knows more, so the pod
 * Placed: it fits on a node that exists or is on its way.
 * Refused: no NodePool can launch a node for it.
 * Waiting: nothing is decided yet, or the obstacle is temporary.
+
+A pod for which the plan has a ``SchedulingFailure`` also gets a code, even if its state is Waiting. Such a failure has
+one reason for each NodePool, and the pool that comes closest to fitting is first.
 """
 
 from collections import Counter
@@ -131,7 +134,8 @@ def _owners_stranded_on_blocked_nodes(cluster: ClusterState, plan: Plan) -> set[
     """Return the UIDs of the controllers that have an unready pod on a node which cannot be removed."""
     owner_uids = set()
     for notice in plan.notices:
-        # With a quoted reason, the notice is only about a blocked consolidation or drift, which is not urgent.
+        # NodeKept says that a node cannot be removed. If the notice quotes another reason, it is only about a blocked
+        # consolidation or drift, which is not urgent.
         if notice.reason.code != "NodeKept" or notice.reason.quoted is not None:
             continue
         for pod in cluster.pods_by_node.get(NodeName(notice.name), ()):
@@ -143,7 +147,7 @@ def _owners_stranded_on_blocked_nodes(cluster: ClusterState, plan: Plan) -> set[
 def _pod_state(decisions: _Decisions, pod: Pod) -> _PodState:
     placement = decisions.placements.get(pod.key)
     if placement is not None:
-        if placement.node is not None:
+        if placement.node is not None:  # kube-scheduler binds the pod, so this needs no leader
             return _state_on_existing_node(decisions, pod, placement.node)
         if decisions.no_leader_message:
             return _state_without_leader(decisions, placement)
@@ -206,14 +210,17 @@ def _drains_before_launch(cluster: ClusterState) -> list[_DrainBeforeLaunch]:
         claim = disruption.claim
         if claim is None or claim.pool is None or disruption.drain_started_at is None:
             continue
-        if limit := why_replacement_needs_slot(claim, cluster.pool_of(claim)):
-            message = f"{limit}, so node {node.name} must be terminated before its replacement is launched"
+        if obstacle := why_replacement_needs_slot(claim, cluster.pool_of(claim)):
+            message = f"{obstacle}, so node {node.name} must be terminated before its replacement is launched"
             drains.append(_DrainBeforeLaunch(claim.pool, disruption.drain_started_at, message))
     return drains
 
 
 def _main_code(failure: SchedulingFailure) -> str:
-    """Return the code that best explains why a pod is unschedulable, or "" if the failure has no reasons."""
+    """Return the code that best explains why a pod is unschedulable, or "" if the failure has no reasons.
+
+    In order of preference: a suitable pool cannot launch now, a suitable pool is closed, the closest pool's reason.
+    """
     # A mismatch means that the pool is not meant for this pod, so the reasons of the other pools say more.
     codes_of_suitable_pools = [reason.code for _, reason in failure.reasons if not reason.mismatch]
     for code in codes_of_suitable_pools:

@@ -10,9 +10,9 @@ from agent.report.formatting.money_and_units import format_short_duration
 from agent.report.status_document import HOURS_PER_MONTH, StatusDocument
 
 
-def describe_savings_so_far(fleet: StatusDocument) -> Iterator[str]:
+def describe_savings_so_far(status: StatusDocument) -> Iterator[str]:
     """Yield one paragraph on the average saving over the daemon's cost history, or nothing if that is not known."""
-    saved = fleet.saved
+    saved = status.saved
     if saved is None:
         return
 
@@ -25,8 +25,10 @@ def describe_savings_so_far(fleet: StatusDocument) -> Iterator[str]:
         text = f"Saved so far: nothing. The instances have cost {_comparison(average_saving)} {baseline}, {period}."
 
     # The current saving is added because the average takes weeks to show that an instance has been terminated.
-    current_saving = _dollars_per_month(saved.fixed_per_hour - fleet.money.per_hour)
-    are_costs_comparable = saved.fixed_unpriced_nodes == fleet.money.unpriced_nodes and not fleet.money.estimated_nodes
+    current_saving = _dollars_per_month(saved.fixed_per_hour - status.money.per_hour)
+    are_costs_comparable = (
+        saved.fixed_unpriced_nodes == status.money.unpriced_nodes and not status.money.estimated_nodes
+    )
     if current_saving != average_saving and are_costs_comparable:
         text += f" They now cost {_comparison(current_saving)} those."
     yield text

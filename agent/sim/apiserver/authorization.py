@@ -179,7 +179,7 @@ def _node_authorizer_allows(node_name: str, access: AccessRequest) -> bool:
     if resource in {"nodes", "nodes/status"} and verb in {"create", "update", "patch"}:
         return is_create_or_own
     if resource in {"pods/status", "pods"} and verb in {"update", "patch", "delete", "create"}:
-        return resource == "pods/status" or verb == "delete"
+        return resource == "pods/status" or verb == "delete"  # it may not create a pod, or change a pod's spec
     if resource == "pods/eviction":
         return verb == "create"
     if access.group == "coordination.k8s.io":

@@ -104,6 +104,7 @@ class ControllerManagerEffects:
             if "deletionTimestamp" in meta:
                 continue
             if len(meta["ownerReferences"]) == 1:
+                # ``key`` is (namespace, name), and ``{}`` are the DeleteOptions.
                 self._writer.delete(RequestTarget(resource, *key), {}, user, _CONTROLLER_REQUEST)
             else:
                 self._remove_owner_reference(collection, stored, owner_uid)
@@ -123,7 +124,7 @@ class ControllerManagerEffects:
             meta["ownerReferences"] = other_owners
         else:
             del meta["ownerReferences"]
-        self._store.put(collection, obj)
+        self._store.put(collection, obj)  # not through the writer, so it causes no further effects
 
     def _finish_foreground_deletion(self, owner_reference: Mapping[str, Any], user: AuthenticatedUser) -> None:
         """Remove the owner's foregroundDeletion finalizer, if it has that finalizer and no dependents left."""
@@ -236,6 +237,7 @@ class ControllerManagerEffects:
         signer = spec["signerName"]
 
         is_pending_kubelet_request = not condition_types and signer == KUBELET_SIGNER
+        # As in Kubernetes, the entitlement is an RBAC permission on a subresource that is never served.
         auto_approval = AccessRequest("create", resource.group, f"{resource.plural}/nodeclient")
         if is_pending_kubelet_request and self._authorizer.allows(user, auto_approval):
             status["conditions"] = [_auto_approved_condition(rfc3339(self._clock()))]
@@ -244,6 +246,7 @@ class ControllerManagerEffects:
         is_approved = "Approved" in condition_types and condition_types.isdisjoint({"Denied", "Failed"})
         if is_approved and signer in SUPPORTED_SIGNERS:
             certificate = self._authority.sign(spec["request"], spec["usages"], spec.get("expirationSeconds"))
+            # Each signing gives another certificate. Replacing the first would lead here again, without end.
             status.setdefault("certificate", certificate)
 
         if csr != stored.object:

@@ -4,8 +4,8 @@ Clients rely on defaults that they never wrote, and tests should fail if Joinery
 would reject. Only the defaults that kubectl, Joinery or the simulated controllers read are set; the API reference has
 the rest. The schemas of custom resources are applied by ``schemas``.
 
-The functions change the object in place, and raise StatusError if it is invalid. A CRD may reuse the name of a built-in
-kind, which is why the tables by kind are not applied to custom resources.
+``object_writes`` calls these functions. They change the object in place, and raise StatusError if it is invalid. A CRD
+may reuse the name of a built-in kind, which is why the tables by kind are not applied to custom resources.
 """
 
 import base64
@@ -39,6 +39,7 @@ _IMMUTABLE_FIELD_BY_KIND: Final = {
 }
 """For each kind, the path of the one field that cannot be changed once it is set."""
 
+# Each new object gets only a shallow copy of its entry, so the entries must not contain lists or dicts.
 _INITIAL_STATUS_BY_KIND: Final[dict[str, Object]] = {
     "Pod": {"phase": "Pending"},
     "Namespace": {"phase": "Active"},
@@ -221,7 +222,7 @@ def _set_container_defaults(container: Object) -> None:
 def _prepare_workload(resource: Resource, workload: Object) -> None:
     """Fill in the defaults of a Deployment, ReplicaSet, StatefulSet or DaemonSet, and require a selector."""
     spec = workload.setdefault("spec", {})
-    if resource.scale is not None:
+    if resource.scale is not None:  # all but DaemonSets
         spec.setdefault("replicas", 1)
     if "template" in spec:
         _set_pod_spec_defaults(spec["template"].setdefault("spec", {}))

@@ -35,7 +35,7 @@ _SUBRESOURCES_BY_KIND: Final[Mapping[str, tuple[_Subresource, ...]]] = {
     "ServiceAccount": (_Subresource("token", "TokenRequest", ("create",), "authentication.k8s.io", "v1"),),
     "CertificateSigningRequest": (_Subresource("approval", "CertificateSigningRequest", _READ_AND_UPDATE_VERBS),),
 }
-"""The subresources of built-in kinds, besides status and scale."""
+"""The subresources of built-in kinds, besides status and scale. The router serves only those that are listed here."""
 
 
 class ReviewResource(NamedTuple):

@@ -22,7 +22,7 @@ _CORE_FIELD_NAMES: Final = {events_name: core_name for core_name, events_name in
 
 
 def is_alternate_version(resource: Resource) -> bool:
-    """Return whether the resource is ``events.k8s.io/v1``, the only one whose objects are stored under another."""
+    """Return whether the resource is ``events.k8s.io/v1``, the only one that is stored in another's collection."""
     return bool(resource.stored_as)
 
 
