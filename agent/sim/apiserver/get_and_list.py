@@ -4,7 +4,8 @@ Each can be requested as objects or, as ``kubectl get`` does, as a table. Object
 has already encoded, unless they have to be converted to another API version (see ``events``).
 
 All pages of a list show the cluster as it was when the first page was read. The continue token carries that page's
-resourceVersion, and the store rebuilds the collection at that version from its history.
+resourceVersion, and the store rebuilds the collection at that version from its history. A resourceVersion is the
+store's *revision* as a string.
 """
 
 import base64
@@ -53,7 +54,7 @@ class GetHandler:
         """Return a response with one object, as a table if the request asks for one. Writes use this too."""
         if tables.is_requested(request.accept):
             return json_response(self._single_row_table(resource, stored, request), code)
-        if events.is_alternate_version(resource) or stored.is_dry_run_result:
+        if events.is_alternate_version(resource) or stored.is_dry_run_result:  # a dry run's result has no ``json``
             return json_response(_in_requested_version(resource, stored.object), code)
         return ApiResponse(code, stored.json)
 

@@ -73,6 +73,7 @@ class ApiServer:
         self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         # Wake the sleeping watches, so that they see the flag and end their streams before the connections are cut.
+        # The store's lock is a ``threading.Condition``, on which they wait in ``_Handler._wait_for_lines``.
         self._http.is_stopping = True
         with self.api.store.lock:
             self.api.store.lock.notify_all()
@@ -253,7 +254,7 @@ class _Handler(BaseHTTPRequestHandler):
 
         while True:
             for line in self._wait_for_lines(stream):
-                self.wfile.write(b"%x\r\n%b\r\n" % (len(line), line))
+                self.wfile.write(b"%x\r\n%b\r\n" % (len(line), line))  # a chunk: its length in hex, then its data
             is_over = stream.ended or self.server.is_stopping
             if is_over:
                 self.wfile.write(_LAST_CHUNK)

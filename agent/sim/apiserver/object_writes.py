@@ -4,6 +4,8 @@
 finalizers and grace periods. After each write it calls ``controller_effects``, which can change or remove any object,
 even the one that was written. That is why objects are read from the store again after a write.
 
+The store keeps the very dict that is written, so the caller must not change ``obj`` after ``create`` or ``update``.
+
 Source: kubernetes.io/docs/reference/using-api/api-concepts and the generic registry of kube-apiserver.
 """
 
@@ -115,6 +117,7 @@ class ObjectWriter:
         _align_with_target(target, obj)
 
         version = obj["metadata"].get("resourceVersion")
+        # ``controller_effects`` also writes as a PUT, so it must keep the resourceVersion of what it has read.
         if not version and resource.requires_resource_version and request.method == "PUT":
             message = "Invalid value: 0: must be specified for an update"
             raise invalid_field(resource, target.name, "metadata.resourceVersion", message)
@@ -124,6 +127,7 @@ class ObjectWriter:
         _restore_protected_fields(target, old, obj)
         defaults_and_validation.enforce_immutable_fields(resource, old, obj)
         _default_and_validate(resource, obj, request)
+        # Compare only now: with the protected fields and the defaults restored, a write may turn out to change nothing.
         if obj == old:
             return before
 
@@ -175,6 +179,7 @@ class ObjectWriter:
     ) -> DeletionResult:
         """Store the object with a deletionTimestamp. In a foreground deletion, also delete its dependents."""
         meta = obj["metadata"]
+        # The timestamp is when the grace period ends. Shortening that from 30 to 10 seconds moves it 20 seconds back.
         requested_at = self._deletion_requested_at(meta)
         meta["deletionTimestamp"] = rfc3339(requested_at + timedelta(seconds=grace_seconds))
         meta["deletionGracePeriodSeconds"] = grace_seconds
@@ -212,6 +217,7 @@ class ObjectWriter:
         if request.is_dry_run:
             return StoredObject(obj, json=b"")
         meta = obj["metadata"]
+        # A grace period never runs out by itself here. The kubelet ends it, by deleting the pod again with 0 seconds.
         is_deletion_complete = (
             "deletionTimestamp" in meta and not meta.get("finalizers") and not meta.get("deletionGracePeriodSeconds")
         )
@@ -281,7 +287,7 @@ def _restore_protected_fields(target: RequestTarget, old: Object, obj: Object) -
     protected_fields = (*_SERVER_SET_METADATA, "resourceVersion")
     for field in protected_fields:
         meta.pop(field, None)
-    for field in (*protected_fields, "generateName"):
+    for field in (*protected_fields, "generateName"):  # generateName can be set once, but not changed
         if field in old_meta:
             meta[field] = old_meta[field]
 
@@ -334,6 +340,7 @@ def _default_and_validate(resource: Resource, obj: Object, request: ApiRequest) 
     obj.clear()
     obj.update(standard_fields | content)
 
+    # ``content`` lacks the standard fields, so the schema must not require them.
     required_in_content = [field for field in schema.get("required") or () if field not in _STANDARD_FIELDS]
     violations = list(schemas.find_violations(content, schema | {"required": required_in_content}))
     if violations:

@@ -38,14 +38,14 @@ class PodSubresources:
         eviction = request.object()
         options = dict(eviction.get("deleteOptions") or {})
         pod = self._writer.get_existing(target)
-        # ``delete`` checks these too, but by then the PDB would have been charged.
+        # ``delete`` checks these too, but by then one of the PDB's allowed disruptions would be used up.
         preconditions = options.get("preconditions") or {}
         check_preconditions(POD, pod, preconditions.get("uid"), preconditions.get("resourceVersion"))
 
         if not _is_exempt_from_pdbs(pod.object):
             pdb = self._pdb_of(pod.object)
             if pdb is not None:
-                self._charge_pdb(pdb, pod.object, is_dry_run=is_dry_run_deletion(options, request))
+                self._use_allowed_disruption(pdb, pod.object, is_dry_run=is_dry_run_deletion(options, request))
         self._writer.delete(target, options, user, request)
         return success_status(target)
 
@@ -91,13 +91,13 @@ class PodSubresources:
             )
         return pdbs[0] if pdbs else None
 
-    def _charge_pdb(self, stored_pdb: StoredObject, pod: Object, *, is_dry_run: bool) -> None:
+    def _use_allowed_disruption(self, stored_pdb: StoredObject, pod: Object, *, is_dry_run: bool) -> None:
         """Use up one of the PDB's allowed disruptions, unless the pod is unready and may be evicted anyway.
 
         Raises StatusError (429) if none is left or the PDB's status is out of date. A dry run only checks.
         """
         pdb = stored_pdb.copy()
-        status = pdb.setdefault("status", {})
+        status = pdb.setdefault("status", {})  # ``_may_evict_unready_pod`` needs this key
         if not _is_ready(pod) and _may_evict_unready_pod(pdb):
             return
 

@@ -88,6 +88,7 @@ class ApiRouter:
         self._authenticator = Authenticator(self.store, clock)
         self._authorizer = Authorizer(self.store)
         self._writer = ObjectWriter(self.store, clock, self.authority, seed)
+        """Its ``effects.served`` is the routing table, because writes of CRDs change what is served."""
         self._pods = PodSubresources(self.store, clock, self._writer)
         self._reader = GetHandler(self.store, clock)
 
@@ -111,6 +112,7 @@ class ApiRouter:
         """Authorize a request and route it by path: to a review, to a resource, or to discovery and health."""
         segments = request.path.strip("/").split("/")
         match segments:
+            # Reviews come first: their paths look like those of resources, but they are not in ``served``.
             case [_, group, _version, plural] if (group, plural) in _REVIEW_RESOURCES and request.method == "POST":
                 _check_body_type(request)
                 self._authorizer.check(user, AccessRequest("create", group, plural))
@@ -208,6 +210,7 @@ class ApiRouter:
             raise method_not_allowed()
         storage_target, obj = _to_storage_version(target, request.object())
         defaults_and_validation.check_shape(storage_target.resource, obj)
+        # The client may have sent no metadata, which ``create`` rejects only later.
         with_metadata = obj | {"metadata": obj.get("metadata") or {}}
         check_node_restriction(user, storage_target.resource.collection, with_metadata)
         stored = self._writer.create(storage_target, obj, user, request)
@@ -218,7 +221,7 @@ class ApiRouter:
         resource = target.resource
         _check_update_type(request, target)
         before = self._writer.get_existing(target)
-        check_node_restriction(user, resource.collection, before.object)
+        check_node_restriction(user, resource.collection, before.object)  # a kubelet may change only its own objects
         if target.subresource == "scale":
             return self._update_scale(request, user, target, before)
 

@@ -1,7 +1,8 @@
 """Describes the resources that the simulated API server serves: the built-in ones, and those that CRDs add.
 
 Routing, discovery, validation and storage are the same code for every kind, and are driven by these descriptions. To
-serve another built-in kind, add it to ``BUILT_IN``; any other kind gets a 404.
+serve another built-in kind, add it to ``BUILT_IN``; any other kind gets a 404. Its defaults, if it needs any, go in
+``defaults_and_validation``.
 
 Sources: the API reference (kubernetes.io/docs/reference/kubernetes-api) for names, scopes and subresources, and the
 strategies in kube-apiserver's registry for which kinds may be updated without a resourceVersion.

@@ -24,6 +24,7 @@ _EQUALITY_TERM: Final = re.compile(r"([^\s!=,()]+)\s*(==|!=|=)\s*([^\s!=,()]*)")
 _EXISTENCE_TERM: Final = re.compile(r"(!?)\s*([^\s!=,()]+)")
 """Negation and key of a term such as ``app`` or ``!app``."""
 _COMMA_OUTSIDE_PARENTHESES: Final = re.compile(r",(?![^(]*\))")
+"""A comma after which no ``)`` comes before the next ``(``. In ``a=b,c in (d,e)``, that is only the first."""
 
 
 def parse_selectors(resource: Resource, label_selector: str, field_selector: str) -> Matcher:

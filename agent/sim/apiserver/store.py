@@ -37,7 +37,7 @@ class StoredObject(msgspec.Struct, frozen=True):
         return not self.json
 
     def copy(self) -> Object:
-        """Return a deep copy of the object, which the caller may change."""
+        """Return a deep copy of the object, which the caller may change. Fails for the result of a dry run."""
         decoded: Object = msgspec.json.decode(self.json)
         return decoded
 
@@ -83,6 +83,7 @@ class RevisionStore:
         self._history: list[ObjectChange] = []
         """The changes of all collections, sorted by revision."""
         self._dependents_by_owner_uid: dict[str, set[tuple[str, Key]]] = {}
+        """The collection and key of each dependent. Every write must keep this in step with ``_collections``."""
 
     def get(self, collection: str, key: Key) -> StoredObject | None:
         """Return the current version of an object, or None if it does not exist."""

@@ -27,6 +27,8 @@ _AGE_COLUMN: Final = Column("Age", ".metadata.creationTimestamp", "date")
 
 
 class _Layout(NamedTuple):
+    """A whole table. ``_layout_of`` builds it from JSONPaths, or from a ``_KindLayout``."""
+
     columns: tuple[Column, ...]
     cells: Callable[[Object, datetime], list[Any]]
     """Given an object and the current time, returns one value for each of ``columns``, in the same order."""
@@ -41,6 +43,7 @@ class _KindLayout(NamedTuple):
 
     columns: tuple[Column, ...]
     cells_by_column: Callable[[Object, datetime], _Cells]
+    """Must return a value for the name of each of ``columns``, whose ``path`` is not used."""
 
 
 def is_requested(accept: str) -> bool:

@@ -72,7 +72,11 @@ class WatchStream:
         self._latest_revision = 0
         """The revision of the collection's latest change that was read, even if the filter hid it. 0 if none was."""
         self._sent_revision = 0
-        """The latest revision that the client is taken to know. A bookmark is only sent for a later one."""
+        """The latest revision that the client is taken to know. A bookmark is only sent for a later one.
+
+        For example, the client got revision 5, the filter hid 7, and 9 changed another collection. Then the sent
+        revision is 5, the latest 7 and the read one 9, and the next bookmark has 7.
+        """
 
         self._next_bookmark_at = clock() + BOOKMARK_EVERY
         self._final_bookmark_at = deadline - BOOKMARK_BEFORE_END

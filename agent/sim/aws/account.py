@@ -39,7 +39,7 @@ _STATES_THAT_USE_QUOTA: Final = {"pending", "running"}
 _SAVINGS_PLAN_PRICE_FRACTION: Final = 0.5
 """A Savings Plan's rate, as a fraction of the on-demand price."""
 _PAGE_SIZE: Final = 200
-"""It applies whatever the caller requests. AWS, too, may return fewer items than were requested."""
+"""The size of a page of Savings Plans or rates, whatever the caller requests. AWS may also return fewer items."""
 _PRODUCTS: Final = (("Linux/UNIX", "shared", 1), ("Windows", "shared", 2), ("Linux/UNIX", "dedicated", 3))
 """Platform, tenancy and a multiplier of the rate. The rates differ so that tests notice a caller's missing filter."""
 
@@ -115,7 +115,7 @@ class SimulatedAccount(msgspec.Struct, forbid_unknown_fields=True):
     """The ID of the default KMS key for EBS. Empty means the key that AWS manages, which everybody may use."""
     commitments: SimulatedCommitments = msgspec.field(default_factory=SimulatedCommitments)
     service_control_policies: list[dict[str, Any]] = []
-    """The policies of the account's organization, if it is in one. They bind only roles that have policies."""
+    """The policies of the account's organization, if it is in one. They restrict only roles with IAM policies."""
 
     def vcpu_quota(self, group: str) -> int:
         return self.quotas.get(group, self.vcpus)
@@ -174,6 +174,7 @@ def _vcpus_in_use(region: str, group: str) -> int:
 
 
 def _passes_filters(properties: Mapping[str, str], filters: Mapping[str, Sequence[str]]) -> bool:
+    """Return whether a rate passes. A filter on anything other than its ``properties`` is ignored."""
     return all(name not in filters or value in filters[name] for name, value in properties.items())
 
 

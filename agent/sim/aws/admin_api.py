@@ -70,7 +70,7 @@ class AdminApi:
         self._iam = iam
         self._reset_simulation = reset_simulation
         self.page_limit = 0
-        """The maximum page size of EC2's Describe calls; 0 for no limit beyond the caller's."""
+        """The maximum page size of EC2's Describe calls; 0 for no limit beyond the caller's. ``server`` applies it."""
 
     def handle(self, path: str, environ: dict[str, Any]) -> AwsResponse:
         """Handle one WSGI request. The status is 404 for an unknown path, and 400 for input that a handler rejects."""
@@ -184,7 +184,10 @@ class AdminApi:
         return [self._instance_json(instance, source_by_image) for instance in instances]
 
     def _instance_json(self, instance: MotoObject, source_by_image: dict[object, object]) -> dict[str, object]:
-        """Return an instance in the format that ``subprocess_client.ListedInstance`` decodes."""
+        """Return an instance in the format that ``subprocess_client.ListedInstance`` decodes.
+
+        ``source_by_image`` has, for each image made with CreateImage, the ID of the instance that it was made from.
+        """
         return {
             "id": instance.id,
             "state": instance.state,

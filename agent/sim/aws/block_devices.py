@@ -31,7 +31,7 @@ _SIZE_RANGE_GIB: Final = {
     "st1": (125, 16_384),
     "standard": (1, 1024),
 }
-"""It must have every volume type that ``request_validation`` lets through, which are those of botocore's model."""
+"""The minimum and maximum. This must have every volume type that ``request_validation`` accepts."""
 _IOPS_LIMITS: Final = {
     "gp3": _IopsLimits(3000, 80_000, 500),
     "gp3a": _IopsLimits(1000, 80_000, 500),
@@ -129,7 +129,7 @@ def _check_performance(mapping: Form) -> Rejection | None:
     if iops:
         limits = _IOPS_LIMITS[volume_type]
         size_gib = int(mapping.get("Ebs.VolumeSize", _ASSUMED_SNAPSHOT_GIB))
-        # Even the smallest volume may have its type's minimum.
+        # Even the smallest volume may have its type's minimum. For gp3, 4 GiB allow 3,000 IOPS, and 20 GiB 10,000.
         max_iops = min(limits.maximum, max(limits.minimum, limits.maximum_per_gib * size_gib))
         if not limits.minimum <= iops <= max_iops:
             return "InvalidParameterValue", f"Volume iops of {iops} is not between {limits.minimum} and {max_iops}."

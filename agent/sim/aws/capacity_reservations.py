@@ -6,6 +6,9 @@ cannot take, tracks which instance runs in which reservation, and adds that to E
 * An instance that targets a reservation runs in it, or is not launched.
 * An on-demand instance without a target runs in an ``open`` reservation of its type and zone, if one has capacity.
 * An instance with the preference ``none`` never runs in a reservation.
+
+``run_instances`` calls ``check_launch`` before moto launches the instances, and ``record_launch`` afterward. A ``Form``
+has the flat parameters of a request, such as ``Placement.AvailabilityZone``.
 """
 
 from collections.abc import Iterable, Iterator

@@ -36,7 +36,7 @@ class ClientTokenCache:
 
     def __init__(self, is_terminated: Callable[[str], bool]) -> None:
         self._is_terminated = is_terminated
-        """Takes an instance ID."""
+        """Returns whether the instance with this ID is terminated."""
         self._used_tokens: dict[tuple[str, str], _UsedToken] = {}
         """By action and token."""
 

@@ -6,6 +6,8 @@ always takes the first override, and never lacks capacity. So this module replac
 Each override (an instance type in a subnet) is merged with the launch template's data into a RunInstances request. The
 requests are tried in the order of the allocation strategy until one succeeds. As in EC2, the overrides that failed are
 listed in a successful response. A fleet launches at most one instance here, whatever its target capacity.
+
+A ``Form`` has the flat parameters of a request, such as ``NetworkInterface.1.DeviceIndex``.
 """
 
 import time
@@ -83,6 +85,7 @@ class SimulatedFleets:
         self._template_data: dict[str, Form] = {}
         """By template ID. The keys of the data are those of RunInstances. Deleted templates stay in here."""
         self._template_created_at: dict[str, float] = {}
+        """By template ID, in seconds of ``time.monotonic``. It is read only for IDs in ``_template_data``."""
 
     def record_template(self, call: AwsCall, response: AwsResponse) -> None:
         """Remember the template of a CreateLaunchTemplate call, if moto's ``response`` says that it was created."""
@@ -154,7 +157,7 @@ class SimulatedFleets:
             ranked.sort(key=lambda override: float(override.get("Priority", "inf")))
         elif strategy.endswith("capacity-optimized"):
             # EC2 does not always choose the cheapest here. Pretend that the second cheapest has the most capacity.
-            ranked[:2] = reversed(ranked[:2])
+            ranked[:2] = reversed(ranked[:2])  # this branch is also for price-capacity-optimized
         return ranked
 
     def _launch_first_available(

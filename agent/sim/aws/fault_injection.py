@@ -54,6 +54,7 @@ class Throttle(msgspec.Struct):
     per_second: float
     """The rate at which it refills."""
     tokens: float = 0.0
+    """The tokens that are left. ``add_throttle`` overwrites this and ``at``, whatever a test has posted."""
     at: float = 0.0
     """When ``tokens`` was last brought up to date, in seconds of the injector's clock."""
 
@@ -159,6 +160,7 @@ class FaultInjector:
 def _matches_call(rule: FaultRule, call: AwsCall) -> bool:
     if rule.action not in {call.action, "*"}:
         return False
+    # The parameters are a form in the query protocol, which EC2 uses, and JSON for services such as SSM.
     parameters = call.form or {name: str(value) for name, value in call.json.items()}
     return all(_matches_pattern(parameters.get(name, ""), pattern) for name, pattern in rule.match.items())
 
