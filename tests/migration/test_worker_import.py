@@ -14,7 +14,7 @@ from agent.cli import root
 from agent.kube import api_paths
 from agent.kube.installation.object_kinds import CRD
 from agent.migration.worker_import import import_workers
-from agent.migration.worker_inventory import read_worker_inventory
+from agent.migration.worker_inventory import read_worker_inventory, read_workers_without_aws
 from agent.model import names
 from tests.migration.descheduler_helpers import OURS, install_descheduler, profiles
 from tests.migration.fixed_helpers import Json, add_worker, import_node, manifests
@@ -105,6 +105,15 @@ def test_zone_valued_label_pins_its_nodepool_to_the_zone_and_temporary_taints_ar
         spec = pools[zone]["spec"]["template"]["spec"]
         assert {"key": "topology.kubernetes.io/zone", "operator": "In", "values": [zone]} in spec["requirements"]
         assert "taints" not in spec
+
+
+def test_empty_label_does_not_pin_the_nodepool_when_the_zone_is_unknown(cluster: Cluster) -> None:
+    add_worker(cluster, "a", {"example.com/web": "", names.INSTANCE_TYPE: "m5.large"})
+
+    imported = import_workers(read_workers_without_aws(cluster.api, {}), "nodes")
+
+    [pool] = (manifest for manifest in imported.manifests if manifest["kind"] == "NodePool")
+    assert names.ZONE not in {requirement["key"] for requirement in pool["spec"]["template"]["spec"]["requirements"]}
 
 
 def test_load_balancer_exclusion_label_of_a_drained_worker_is_not_imported(cluster: Cluster, tmp_path: Path) -> None:
