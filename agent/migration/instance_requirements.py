@@ -2,8 +2,9 @@
 
 A group may describe its instance types by *attributes* (InstanceRequirements), while a NodePool selects them by label.
 Most attributes have a matching label. For example, ``VCpuCount: {Min: 4}`` becomes a requirement ``Gte 4`` on
-``karpenter.k8s.aws/instance-cpu``. Name patterns and the ratio of memory to vCPUs have none. They are evaluated against
-the catalog of instance types that ships with Joinery, and become lists of families or types.
+``karpenter.k8s.aws/instance-cpu``. Name patterns, the ratio of memory to vCPUs and the memory of all GPUs together have
+none. They are evaluated against the catalog of instance types that ships with Joinery, and become lists of families or
+types.
 
 The attributes are described at docs.aws.amazon.com/autoscaling/ec2/APIReference/API_InstanceRequirements.html.
 """
@@ -28,7 +29,6 @@ _RANGE_ATTRIBUTES: Final = {
     "TotalLocalStorageGB": ("local-nvme", 1),
     "BaselineEbsBandwidthMbps": ("ebs-bandwidth", 1),
     "NetworkBandwidthGbps": ("network-bandwidth", 1000),
-    "AcceleratorTotalMemoryMiB": ("gpu-memory", 1),
 }
 """Maps each attribute with a Min and Max to its label, and to the factor that converts it to the label's unit."""
 _SMALLEST_TYPE_MEMORY_MIB: Final = 512
@@ -40,7 +40,7 @@ _SUPPORTED_ATTRIBUTES: Final = frozenset(
         *_RANGE_ATTRIBUTES,
         *("CpuManufacturers", "ExcludedInstanceTypes", "AllowedInstanceTypes", "InstanceGenerations", "BareMetal"),
         *("BurstablePerformance", "LocalStorage", "AcceleratorCount", "AcceleratorManufacturers", "AcceleratorNames"),
-        *("AcceleratorTypes", "MemoryGiBPerVCpu"),
+        *("AcceleratorTypes", "AcceleratorTotalMemoryMiB", "MemoryGiBPerVCpu"),
     }
 )
 """Must list every attribute that this module reads. The user is told that any other one is not carried over."""
@@ -151,19 +151,30 @@ def _excluded_type_requirements(attributes: Mapping[str, Any]) -> list[Requireme
 
 
 def _allowed_type_requirements(attributes: Mapping[str, Any]) -> list[Requirement]:
-    """Return the requirements for AllowedInstanceTypes and MemoryGiBPerVCpu."""
+    """Return the requirements for AllowedInstanceTypes, MemoryGiBPerVCpu and AcceleratorTotalMemoryMiB."""
     patterns = attributes.get("AllowedInstanceTypes") or ["*"]
     ratio_bounds = attributes.get("MemoryGiBPerVCpu") or {}
-    if patterns == ["*"] and not ratio_bounds:
+    gpu_memory_bounds = attributes.get("AcceleratorTotalMemoryMiB") or {}
+    if patterns == ["*"] and not ratio_bounds and not gpu_memory_bounds:
         return []
-    min_ratio = float(ratio_bounds.get("Min") or 0)
-    max_ratio = float(ratio_bounds.get("Max") or "inf")
-    gib_per_vcpu = {str(facts.name): facts.memory_mib / 1024 / facts.vcpus for facts in load_bundled_catalog().types}
+    allowed_types = {
+        str(facts.name)
+        for facts in load_bundled_catalog().types
+        if _matches_any(facts.name, patterns)
+        and _is_within(facts.memory_mib / 1024 / facts.vcpus, ratio_bounds)
+        and _is_within(_total_gpu_memory_mib(facts.labels), gpu_memory_bounds)
+    }
+    return _allow_only_types(lambda type_name: type_name in allowed_types)
 
-    def is_allowed(type_name: str) -> bool:
-        return min_ratio <= gib_per_vcpu[type_name] <= max_ratio and _matches_any(type_name, patterns)
 
-    return _allow_only_types(is_allowed)
+def _is_within(value: float, bounds: Mapping[str, Any]) -> bool:
+    return float(bounds.get("Min") or 0) <= value <= float(bounds.get("Max") or "inf")
+
+
+def _total_gpu_memory_mib(labels: Mapping[str, str]) -> int:
+    """Return the memory of all GPUs of the instance type with these labels, or 0 if it has none."""
+    count = int(labels.get(f"{INSTANCE_LABEL_PREFIX}gpu-count", 0))  # also 0 for a fraction of a GPU
+    return max(1, count) * int(labels.get(f"{INSTANCE_LABEL_PREFIX}gpu-memory", 0))
 
 
 def _matches_any(type_name: str, patterns: Iterable[str]) -> bool:

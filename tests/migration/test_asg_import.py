@@ -93,6 +93,17 @@ def test_attributes_become_requirements():
     assert said(found, "NetworkInterfaceCount")
 
 
+def test_accelerator_memory_is_that_of_all_gpus_together():
+    def allowed(**bounds):
+        wanted = {"AcceleratorTotalMemoryMiB": bounds, "AllowedInstanceTypes": ["g5.*", "g6f.*", "m5.large"]}
+        got = requirements(of(group(**mixed({"InstanceRequirements": wanted}))))
+        assert not any("gpu-memory" in key for key in got)
+        return got["instance-type In"]
+
+    assert allowed(Min=80_000, Max=100_000) == ["g5.12xlarge", "g5.24xlarge"]  # 4 GPUs of 22,888 MiB
+    assert allowed(Min=1, Max=3_000) == ["g6f.large", "g6f.xlarge"]  # a fraction of a GPU
+
+
 def test_cluster_autoscaler_tags_become_labels_taints_resources_and_consolidate_after():
     about = "k8s.io/cluster-autoscaler/node-template"
     tags = [
