@@ -69,8 +69,10 @@ def requirements_from_attributes(attributes: Mapping[str, Any]) -> tuple[list[Re
     requirements += _excluded_type_requirements(attributes)
     requirements += _allowed_type_requirements(attributes)
 
-    set_attributes = [name for name, value in attributes.items() if value not in (None, [], {})]
-    return requirements, sorted(name for name in set_attributes if name not in _SUPPORTED_ATTRIBUTES)
+    unconverted = {name for name, value in attributes.items() if value not in (None, [], {})} - _SUPPORTED_ATTRIBUTES
+    if attributes.get("InstanceGenerations") == ["previous"]:
+        unconverted.add("InstanceGenerations")
+    return requirements, sorted(unconverted)
 
 
 def architectures_of(type_names: Iterable[str]) -> set[str]:

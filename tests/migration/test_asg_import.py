@@ -104,6 +104,12 @@ def test_accelerator_memory_is_that_of_all_gpus_together():
     assert allowed(Min=1, Max=3_000) == ["g6f.large", "g6f.xlarge"]  # a fraction of a GPU
 
 
+@pytest.mark.parametrize("generations", [["previous"], ["current"], ["current", "previous"]])
+def test_restriction_to_previous_generations_is_reported_as_lost(generations):
+    found = of(group(**mixed({"InstanceRequirements": {"InstanceGenerations": generations}})))
+    assert said(found, "InstanceGenerations") is (generations == ["previous"])
+
+
 def test_cluster_autoscaler_tags_become_labels_taints_resources_and_consolidate_after():
     about = "k8s.io/cluster-autoscaler/node-template"
     tags = [
