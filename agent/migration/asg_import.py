@@ -407,7 +407,7 @@ def _consolidate_after(tags: Mapping[str, Description], notes: list[str]) -> str
         notes.append(f"Cluster Autoscaler's options {', '.join(unsupported_options)} have no equivalent")
 
     unneeded_time = options.get("scaledownunneededtime", _DEFAULT_UNNEEDED_TIME)
-    duration = re.sub(r"(?<![0-9])0[hms]", "", unneeded_time)  # drops the parts that are zero: 10m0s becomes 10m
+    duration = re.sub(r"(?<=[hms])0[hms]", "", unneeded_time)  # drops later parts that are zero: 10m0s becomes 10m
     if re.fullmatch(r"([0-9]+[hms])+", duration):  # such as 1h30m
         return duration
     notes.append(

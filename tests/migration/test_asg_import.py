@@ -110,6 +110,14 @@ def test_restriction_to_previous_generations_is_reported_as_lost(generations):
     assert said(found, "InstanceGenerations") is (generations == ["previous"])
 
 
+@pytest.mark.parametrize(("unneeded_time", "expected"), [("0s", "0s"), ("0m0s", "0m"), ("1h0m0s", "1h"), ("", "10m")])
+def test_unneeded_time_may_be_zero(unneeded_time, expected):
+    key = "k8s.io/cluster-autoscaler/node-template/autoscaling-options/scaledownunneededtime"
+    found = of(group(Tags=[tag(key, unneeded_time)]))
+    assert specs(found, "NodePool")[0]["disruption"]["consolidateAfter"] == expected
+    assert said(found, "not a valid duration") is (not unneeded_time)
+
+
 def test_cluster_autoscaler_tags_become_labels_taints_resources_and_consolidate_after():
     about = "k8s.io/cluster-autoscaler/node-template"
     tags = [
