@@ -385,7 +385,7 @@ def _limits(
     notes.append(
         "instance types have weights, which a NodePool does not support; its limit counts nodes of the greatest weight"
     )
-    return {"nodes": max(1, int(share.size // max(weights)))}
+    return {"nodes": max(1, int(share.size // max(weights))) if share.size else 0}
 
 
 def _resource_overlay(name: str, pool_names: list[str], tags: Mapping[str, Description]) -> Iterable[dict[str, Any]]:

@@ -66,6 +66,12 @@ def test_nodepool_limit_uses_the_capacity_unit_of_the_group():
     assert specs(of(group(DesiredCapacityType="memory-mib")), "NodePool")[0]["limits"] == {"memory": "10Mi"}
 
 
+@pytest.mark.parametrize(("max_size", "nodes"), [(0, 0), (1, 1), (10, 2)])
+def test_group_with_unequal_weights_allows_a_node_unless_its_maximum_size_is_zero(max_size, nodes):
+    types = ({"InstanceType": "m5.large"}, {"InstanceType": "m5.2xlarge", "WeightedCapacity": "4"})
+    assert specs(of(group(MaxSize=max_size, **mixed(*types))), "NodePool")[0]["limits"] == {"nodes": nodes}
+
+
 def test_overrides_with_their_own_image_get_their_own_nodeclass():
     other = {"InstanceType": "m6g.large", "ImageId": "ami-0aaaaaaaaaaaaaaaa"}
     found = of(group(**mixed({"InstanceType": "m5.large"}, other, **SPOT)))
