@@ -1,12 +1,14 @@
 """Importing Auto Scaling groups as NodePools: which settings are converted, and which are reported as lost."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
 from agent.cli import root
 from agent.migration import MissingDescription
+from agent.migration.asg_reader import _describe_images
 from tests.migration.groups import group, known, mixed, of, requirements, specs, tag, template
 
 pytestmark = pytest.mark.slow
@@ -77,6 +79,14 @@ def test_overrides_with_their_own_image_get_their_own_nodeclass():
     found = of(group(**mixed({"InstanceType": "m5.large"}, other, **SPOT)))
     assert [one["amiSelectorTerms"][0]["id"][-1] for one in specs(found, "EC2NodeClass")] == ["0", "a"]
     assert [requirements(found, n)["instance-type In"] for n in (0, 1)] == [["m5.large"], ["m6g.large"]]
+
+
+def test_image_of_an_override_is_described_too():
+    about = group(**mixed({"InstanceType": "m5.large"}, {"InstanceType": "m6g.large", "ImageId": "ami-0a"}))
+    ec2 = Mock()
+    ec2.describe_images = lambda **request: {"Images": [{"ImageId": image_id} for image_id in request["ImageIds"]]}
+    images = _describe_images(ec2, known(groups=[about, group()]))
+    assert {image["ImageId"] for image in images} == {template()["ImageId"], "ami-0a"}
 
 
 def test_attributes_become_requirements():
