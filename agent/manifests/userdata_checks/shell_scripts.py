@@ -77,8 +77,8 @@ class HereDocument(NamedTuple):
     """The number of the line that begins it."""
     word: str
     """The delimiter that ends it, alone on a line."""
-    text: str | None
-    """Its content; None if the delimiter never comes, so that it swallows the rest of the script."""
+    end_line: int | None
+    """The number of that line. None if the delimiter never comes, so that it swallows the rest of the script."""
 
 
 def here_documents(script: str) -> Iterator[HereDocument]:
@@ -87,21 +87,19 @@ def here_documents(script: str) -> Iterator[HereDocument]:
     lines = enumerate(script.splitlines(), 1)
     for line_number, line in lines:
         for delimiter, allows_tabs in _delimiters(line):
-            content: list[str] = []
-            for _, content_line in lines:
+            for end_line, content_line in lines:
                 candidate = content_line.lstrip("\t") if allows_tabs else content_line
                 if candidate == delimiter:
-                    yield HereDocument(line_number, delimiter, "\n".join(content))
+                    yield HereDocument(line_number, delimiter, end_line)
                     break
-                content.append(content_line)
             else:  # the script has ended
                 yield HereDocument(line_number, delimiter, None)
 
 
 def find_unfinished_here_document(script: str) -> str:
     """Return an error message for the first here-document that never ends, or "" if all do."""
-    for number, word, text in here_documents(script):
-        if text is None:
+    for number, word, end_line in here_documents(script):
+        if end_line is None:
             return (
                 f"the here-document <<{word} of line {number} is not closed by a line that has {word} and nothing else"
             )

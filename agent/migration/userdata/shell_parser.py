@@ -246,20 +246,19 @@ def _find_here_documents(text: str) -> Iterator[HereDocumentBody]:
     lines = text.splitlines(keepends=True)
     line_offsets = [0, *accumulate(map(len, lines))]
     first_unused_index = 0
-    for line_number, delimiter, body in here_documents(text):
-        if body is None:
+    for line_number, _, end_line in here_documents(text):
+        if end_line is None:
             continue  # it has no closing delimiter
         # Indexes count from 0, so the introduction's line number is the index of the line after it. If that line
         # introduces several here-documents, each begins after the previous one.
         first_index = max(line_number, first_unused_index)
-        delimiter_index = next(index for index in range(first_index, len(lines)) if lines[index].strip() == delimiter)
         yield HereDocumentBody(
             start=line_offsets[first_index],
-            end=line_offsets[delimiter_index],
+            end=line_offsets[end_line - 1],
             line=first_index + 1,
             introduction=lines[line_number - 1],
         )
-        first_unused_index = delimiter_index + 1
+        first_unused_index = end_line
 
 
 def _skip_wrappers(words: list[str]) -> int:

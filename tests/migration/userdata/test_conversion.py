@@ -321,3 +321,10 @@ def test_an_ignition_configuration_no_longer_joins_by_itself() -> None:
     assert "JoinConfiguration" not in left["storage"]["files"][1]["contents"]["source"]
     assert left["systemd"]["units"][0]["contents"] == "[Service]\nExecStart=/bin/true\n"
     assert imported.kubelet.taints == [GPU]
+
+
+def test_indented_delimiter_does_not_end_a_here_document(tmp_path: Path) -> None:
+    written = "cat <<'EOF' >notes.txt\n  EOF\nhostnamectl set-hostname example\nEOF\n"
+    imported = script(f"{written}cat <<-EOF\n\tdone\n\tEOF\n{JOIN}")
+    assert written in imported.text
+    assert calls(imported, tmp_path) == ["done", NEW_JOIN]
