@@ -14,6 +14,8 @@ from datetime import datetime
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from agent import wire
 from agent.manifests import CLUSTER, YamlDocument
 from agent.manifests.validation.error_messages import ManifestError, ManifestNote
@@ -392,7 +394,18 @@ def _decoder_of(document: YamlDocument) -> Callable[[bytes], object]:
     kind = (document.group, document.kind)
     if kind in READERS:
         return functools.partial(READERS[kind], document)
+    if kind == ("batch", "CronJob"):
+        return _read_cron_job
     return OPERATOR_DECODERS.get(kind, read_workload)
+
+
+def _read_cron_job(raw: bytes) -> WorkloadManifest:
+    """Decode a CronJob as a Job. A ``WireDecodeError`` has the path in the CronJob."""
+    read_workload(raw)  # for the errors outside the Job template, such as in spec.suspend
+    try:
+        return read_workload(encode_json(as_job(msgspec.json.decode(raw))))
+    except WireDecodeError as error:
+        raise WireDecodeError(str(error).replace("`$.spec.", "`$.spec.jobTemplate.spec.")) from error
 
 
 def _timestamps(obj: DecodedObject) -> Iterator[datetime]:
