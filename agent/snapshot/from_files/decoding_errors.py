@@ -117,7 +117,7 @@ def _wrong_type_error(path: FieldPath, value: object, expected: str) -> Recovera
 
 def _wrong_type_message(expected_types: list[str], value: object) -> str:
     """Return the message for a value that has none of the expected types, with a hint if quoting is the cause."""
-    is_quantity_field = "int" in expected_types and "str" in expected_types
+    is_quantity_field = "float" in expected_types and "str" in expected_types
     if is_quantity_field:
         return "must be a quantity such as 500m or 4Gi"
     description = " or ".join(_TYPE_DESCRIPTIONS.get(type_name, type_name) for type_name in expected_types)
@@ -125,7 +125,7 @@ def _wrong_type_message(expected_types: list[str], value: object) -> str:
         return f"must be {description}, not null"
 
     hint = ""
-    if isinstance(value, bool | int | float) and "str" in expected_types:
+    if isinstance(value, bool | int | float) and expected_types == ["str"]:
         hint = f' (write "{str(value).lower()}")'
     elif isinstance(value, str) and "int" in expected_types and value.lstrip("-").isdigit():
         hint = f" (write {value}, without quotes)"
