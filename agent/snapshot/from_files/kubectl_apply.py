@@ -81,7 +81,8 @@ def simulate_edits(
     """Simulate applying and deleting objects. Return the resulting objects, and notes on the assumptions made.
 
     Deleting a pool also marks its NodeClaims as deleted. Deleting a node makes its pods pending, if their controllers
-    would recreate them. Applying a workload removes its existing pods, since it will create new ones.
+    would recreate them. Applying a workload removes its existing pods, since it will create new ones. A CronJob's pods
+    stay, as in a cluster, where the edit affects only later runs.
 
     Args:
         documents: The existing objects.
