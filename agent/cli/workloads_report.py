@@ -132,7 +132,7 @@ def _analyze_running_pods(
     notes = [f"{describe_leak(key)}; {LEAK_FIX}" for key in leaking_with_pods]
 
     cluster = ClusterState.of(snapshot)
-    notes += warn_of_unsized_jobs(cluster, idle_workloads or (), None)
+    notes += warn_of_unsized_jobs(cluster, idle_workloads, None)
     notes += workload_notes(cluster, has_all_namespaces=not namespace)
     return too_low, notes
 

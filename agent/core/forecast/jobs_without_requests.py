@@ -27,7 +27,7 @@ _MAX_NAMES_IN_MESSAGE: Final = 3
 
 
 def warn_of_unsized_jobs(
-    cluster: ClusterState, idle_workloads: Sequence[IdleWorkload], nodes_to_remove: Collection[str] | None
+    cluster: ClusterState, idle_workloads: Sequence[IdleWorkload] | None, nodes_to_remove: Collection[str] | None
 ) -> Iterator[str]:
     """Yield one warning about the workloads that ``find_unsized_jobs`` returns, or nothing if there are none."""
     workloads = find_unsized_jobs(cluster, idle_workloads, nodes_to_remove)
@@ -43,12 +43,12 @@ def warn_of_unsized_jobs(
 
 
 def find_unsized_jobs(
-    cluster: ClusterState, idle_workloads: Sequence[IdleWorkload], nodes_to_remove: Collection[str] | None
+    cluster: ClusterState, idle_workloads: Sequence[IdleWorkload] | None, nodes_to_remove: Collection[str] | None
 ) -> list[str]:
     """Return the recurring workloads that request too little memory, as sorted "Kind namespace/name" strings.
 
     With ``nodes_to_remove``, templates and pods count only if they could run, or do run, on one of those nodes. With
-    None, all count. The recorded usage always counts.
+    None, all count. The recorded usage always counts. ``idle_workloads`` is None if they are not known.
     """
     snapshot = cluster.snapshot
     # All three must spell a workload as ``str(TopOwner)`` does, or it is listed twice.
@@ -59,7 +59,7 @@ def find_unsized_jobs(
 
 
 def _unsized_by_template(
-    cluster: ClusterState, idle_workloads: Sequence[IdleWorkload], nodes_to_remove: Collection[str] | None
+    cluster: ClusterState, idle_workloads: Sequence[IdleWorkload] | None, nodes_to_remove: Collection[str] | None
 ) -> set[str]:
     """Return the idle workloads whose template for Jobs or runners requests no memory."""
     nodes = []
@@ -67,7 +67,7 @@ def _unsized_by_template(
         nodes = [node for node in cluster.snapshot.nodes if node.name in nodes_to_remove]
 
     workloads = set()
-    for workload in idle_workloads:
+    for workload in idle_workloads or ():
         if not workload.runs_to_completion:
             continue
         template = workload.template
@@ -78,7 +78,7 @@ def _unsized_by_template(
 
 
 def _unsized_by_pods(
-    snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload], nodes_to_remove: Collection[str] | None
+    snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload] | None, nodes_to_remove: Collection[str] | None
 ) -> set[str]:
     """Return the recurring workloads without a known template, whose run-to-completion pods request no memory."""
     workloads = set()
@@ -94,7 +94,7 @@ def _unsized_by_pods(
     return workloads
 
 
-def _unsized_by_usage(snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload]) -> set[str]:
+def _unsized_by_usage(snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload] | None) -> set[str]:
     """Return the recurring workloads whose runs have used more memory than they request."""
     running_pods = pods_by_workload(snapshot)  # keyed by "Kind namespace/name", which is ``str(owner)``
     workloads = set()
@@ -103,7 +103,7 @@ def _unsized_by_usage(snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload]
         is_long_running = any(pod.restart_policy == "Always" for pod in running_pods.get(str(owner), ()))
         # ``_unsized_by_template`` handles the templates that have no request at all.
         has_template_without_request = (
-            not low_request.requested_bytes and find_template(owner, idle_workloads) is not None
+            not low_request.requested_bytes and find_template(owner, idle_workloads or ()) is not None
         )
         if owner.kind not in NON_RECURRING_KINDS and not is_long_running and not has_template_without_request:
             workloads.add(str(owner))

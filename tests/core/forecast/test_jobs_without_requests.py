@@ -2,6 +2,7 @@
 
 import pytest
 
+from agent.cli.workloads_report import _analyze_running_pods
 from agent.core.forecast.jobs_without_requests import find_unsized_jobs
 from agent.core.forecast.low_memory_requests import find_low_requests
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
@@ -26,6 +27,12 @@ def test_runner_is_listed_between_runs_but_deleted_workloads_are_not():
     known = world(RUNNER, "Deployment default/deleted", "CronJob default/deleted", "Job default/once")
     assert advice(known, []) == [(RUNNER, False, 1888)]
     assert find_unsized_jobs(ClusterState.of(known), [], {"a"}) == [RUNNER]
+
+
+def test_cron_job_does_not_count_as_deleted_if_cron_jobs_cannot_be_read():
+    too_low, notes = _analyze_running_pods(world("CronJob default/report"), None, None)
+    assert [str(one.workload) for one in too_low] == ["CronJob default/report"]
+    assert any("CronJob default/report request no memory" in note for note in notes)
 
 
 @pytest.mark.parametrize(
