@@ -202,9 +202,9 @@ class RuleBuilder:
 
     def _spread_constraints(self, pod: Pod) -> Iterator[Spread]:
         """Yield the pod's hard topology spread constraints, each with its table."""
-        # A constraint without a selector counts no pods and forbids nothing.
+        # A constraint without a selector counts no pods, but kube-scheduler still skips the nodes that lack its key.
         constraints = [constraint for constraint in pod.spread if constraint.hard and constraint.selector is not None]
-        all_keys = frozenset(normalize_label_key(constraint.topology_key) for constraint in constraints)
+        all_keys = frozenset(normalize_label_key(spread.topology_key) for spread in pod.spread if spread.hard)
         has_node_affinity = pod.node_selector or pod.affinity_terms
 
         for constraint in constraints:

@@ -99,3 +99,12 @@ def test_launch_without_a_fixed_zone_cannot_take_pods_with_a_zone_spread() -> No
     assert binding_order(world, opened(lambda values: values))[1] == {}
     _, stuck = binding_order(world, opened(lambda _: (str(ZONE_A), str(ZONE_B), str(ZONE_C))))
     assert any("no known" in why for why in stuck.values())
+
+
+def test_spread_ignores_nodes_without_the_key_of_a_constraint_that_has_no_selector() -> None:
+    nodes = (fixed("n-a", ZONE_A, labels={"rack": "1"}), fixed("n-b", ZONE_B))
+    pods = app(2, spread=(spread(), spread("rack", selector=None)))
+    world = question(*pods, nodes=nodes, pools=())
+    plan = schedule(world)
+    assert [placement.node for placement in plan.placements] == ["n-a", "n-a"]
+    assert binding_order(world, plan) == (list(plan.placements), {})
