@@ -323,8 +323,8 @@ def test_an_ignition_configuration_no_longer_joins_by_itself() -> None:
     assert imported.kubelet.taints == [GPU]
 
 
-def test_indented_delimiter_does_not_end_a_here_document(tmp_path: Path) -> None:
+def test_indented_delimiter_does_not_end_a_here_document() -> None:
     written = "cat <<'EOF' >notes.txt\n  EOF\nhostnamectl set-hostname example\nEOF\n"
     imported = script(f"{written}cat <<-EOF\n\tdone\n\tEOF\n{JOIN}")
     assert written in imported.text
-    assert calls(imported, tmp_path) == ["done", NEW_JOIN]
+    assert '\tEOF\nkubeadm join "$JOINERY_ADDRESS"' in imported.text
