@@ -272,7 +272,10 @@ def _why_drain_would_hang(plan: DisruptionPlanBuilder, candidate: Candidate, met
 
 def _reword_blocker(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod, message: str) -> None:
     """Replace the message that the method has recorded for the blocked node, and add what the user can do."""
-    advice = "allow one more node, in limits.nodes or in the reservation"
+    if why_replacement_needs_slot(candidate.claim, candidate.pool):
+        advice = "allow one more node, in limits.nodes or in the reservation"
+    else:
+        advice = "raise that setting"  # maxNodes or maxPricePerHour, which the message names
     for index, entry in enumerate(plan.blocked):
         if entry.node == candidate.node.name and entry.reason == method.reason:
             plan.blocked[index] = msgspec.structs.replace(entry, message=f"{message}; {advice}")

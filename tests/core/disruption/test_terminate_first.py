@@ -13,9 +13,9 @@ from agent.model.kubernetes import DisruptionBudget
 from agent.model.plan import DecisionSettings, InProcessState, Plan
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, conditions, machine, pod, pool
-from tests.core.disruption.methods.repair_helpers import full, marked, sick, unready
+from tests.core.disruption.methods.repair_helpers import full, marked, reporting, sick, unready
 from tests.core.disruption.replacement_helpers import coming
-from tests.core.disruption.rules_disruption_helpers import OPEN, READY, Own, going, guard, world
+from tests.core.disruption.rules_disruption_helpers import OPEN, READY, Own, going, guard, kept, own, running, world
 from tests.core.disruption.terminate_first_helpers import DRIFTED, REASONS, first, static
 from tests.core.provisioning.capacity_reservations_helpers import DEFAULT, LARGE, reserved
 
@@ -98,3 +98,15 @@ def test_at_max_nodes_only_unready_node_is_terminated_first() -> None:
         return first(decide(world(one, pools=(pool(budgets=OPEN),), settings=DecisionSettings(max_nodes=1))))
 
     assert [at_the_brake(one) for one in (unready(1), sick(1), drifted(1))] == [["Unhealthy"], [], []]
+
+
+def test_advice_names_the_limit_that_prevents_the_replacement() -> None:
+    pods = [running(name, cpu="700m", memory="1Gi") for name in "ab"]
+    dead = own(1, *pods, expire_after_seconds=60, **reporting("Ready", "Unknown", minutes=60))
+    settings = DecisionSettings(max_nodes=1, repair=False)
+    at_max_nodes = kept(decide(world(dead, pdbs=(guard(1),), settings=settings)))
+    assert "maxNodes allows no more nodes, and it cannot be removed first" in at_max_nodes
+    assert at_max_nodes.endswith("; raise that setting")
+
+    at_pool_limit = kept(static(own(1, *pods, conditions=DRIFTED), full(2), pdbs=(guard(1),)))
+    assert "; allow one more node, in limits.nodes or in the reservation" in at_pool_limit
