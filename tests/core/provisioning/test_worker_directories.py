@@ -1,9 +1,13 @@
 """A workload that reads a directory of a fixed worker gets no node that lacks the directory."""
 
+import base64
+import gzip
+
 import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
+from agent.manifests.kinds.ec2nodeclass_to_model import parse_node_class
 from agent.model import names
 from agent.model.kubernetes import Taint, Workload
 from agent.model.names import ClassName
@@ -141,3 +145,20 @@ def test_warning_persists_after_a_rollout_and_is_cleared_when_the_pod_is_gone():
 )
 def test_user_data_names_a_directory_by_its_whole_path_or_by_a_file_in_it(user_data, names_path):
     assert (digest_of_path("/srv/www/") in digests_of_paths_in(user_data)) == names_path
+
+
+@pytest.mark.parametrize(
+    "user_data",
+    [
+        base64.b64encode(b"#!/bin/bash\nmkdir /srv/www").decode(),
+        base64.b64encode(gzip.compress(b"#!/bin/bash\nmkdir /srv/www", mtime=0)).decode(),
+        "# The image has /srv/www.\n#!/bin/bash\ntrue",
+    ],
+    ids=["base64", "gzip", "comment before the script"],
+)
+def test_directory_is_found_in_wrapped_user_data(user_data):
+    terms = [{"tags": {"cluster": "demo"}}]
+    spec = {"role": "node", "subnetSelectorTerms": terms, "securityGroupSelectorTerms": terms, "userData": user_data}
+    spec |= {"amiFamily": "Custom", "amiSelectorTerms": [{"id": "ami-0123456789abcdef0"}]}
+    manifest = {"apiVersion": "karpenter.k8s.aws/v1", "kind": "EC2NodeClass", "metadata": {"name": "web"}, "spec": spec}
+    assert digest_of_path("/srv/www") in parse_node_class(manifest).user_data_paths
