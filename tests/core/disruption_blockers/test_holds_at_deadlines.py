@@ -13,7 +13,7 @@ from agent.core.scheduling.well_known_pods import LONGHORN_NODE_LABEL
 from agent.core.state.backoffs import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.actions import CordonNode, DeleteClaim
+from agent.model.actions import CordonNode, DeleteClaim, DisruptNode
 from agent.model.kubernetes import ClosedWindow, Condition, Job, Service, Toleration, Workload
 from agent.model.plan import Backoff, ReplicasBeforeDrain, Snapshot, StateConfigMap, StoredState
 from agent.model.reasons import Reason
@@ -242,3 +242,14 @@ def test_only_data_or_user_blockers_outlast_ec2_maintenance_and_they_cause_a_war
         plan = decide(DEADLINES["maintenance"](snapshot))
         is_operator_asked = any(isinstance(action, CordonNode) for action in plan.actions)  # a warning follows
         assert is_operator_asked or any(notice.warning for notice in plan.notices)
+
+
+@pytest.mark.parametrize(
+    ("find", "is_shortened"), [(blocking_rules.blocked_by_pdb, True), (blocking_rules.blocked_by_tied_replicas, False)]
+)
+def test_drain_of_expired_node_is_shortened_only_by_a_rule_that_blocks_expiration(find, is_shortened):
+    expired = with_claim(TABLE[find].snapshot, expire_after_seconds=60, termination_grace_seconds=4 * 3600)
+    [action] = (
+        action for action in decide(expired).actions if isinstance(action, DisruptNode) and action.node.name == NODE
+    )
+    assert (action.reason.code, action.deadline is not None) == ("Expired", is_shortened)
