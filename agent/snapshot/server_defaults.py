@@ -158,7 +158,8 @@ def ephemeral_volume_claims(pod: Mapping[str, Any]) -> Iterator[PersistentVolume
         if not isinstance(ephemeral, Mapping):
             continue
         claim_name = f"{metadata.get('name')}-{volume.get('name')}"
-        claim_metadata = {"name": claim_name, "namespace": metadata.get("namespace")}
+        owner = {"kind": "Pod", "controller": True}
+        claim_metadata = {"name": claim_name, "namespace": metadata.get("namespace"), "ownerReferences": [owner]}
         claim_spec = mapping_field(ephemeral, "volumeClaimTemplate").get("spec")
         yield wire.volume_claim(encode_json({"metadata": claim_metadata, "spec": claim_spec}))
 

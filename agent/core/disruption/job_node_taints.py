@@ -42,7 +42,7 @@ def nodes_to_reserve_for_jobs(plan: DisruptionPlanBuilder) -> set[ClaimName]:
         node = candidate.node
         if node.name in nodes_receiving_pods or not _is_removed_after_its_jobs(cluster, candidate):
             continue
-        if _only_prepares_volumes(candidate):
+        if _only_prepares_volumes(cluster, candidate):
             continue
 
         node_kind = (candidate.pool.name, node.meta.labels.get(ZONE), node.meta.labels.get(INSTANCE_TYPE))
@@ -71,12 +71,14 @@ def _is_removed_after_its_jobs(cluster: ClusterState, candidate: Candidate) -> b
     return blocked_by_annotation(cluster, candidate) is None and blocked_by_data_on_disks(cluster, candidate) is None
 
 
-def _only_prepares_volumes(candidate: Candidate) -> bool:
+def _only_prepares_volumes(cluster: ClusterState, candidate: Candidate) -> bool:
     """Return whether the node has pods, and each belongs to a Job and has a PVC that outlasts it.
 
     An operator prepares a database's volume in that way. The database's pod follows, and should get the same node.
     """
-    return bool(candidate.pods) and all(pod.owner_kind == "Job" and has_persistent_pvc(pod) for pod in candidate.pods)
+    return bool(candidate.pods) and all(
+        pod.owner_kind == "Job" and has_persistent_pvc(cluster, pod) for pod in candidate.pods
+    )
 
 
 def _suits_a_single_replica(cluster: ClusterState, candidate: Candidate) -> bool:

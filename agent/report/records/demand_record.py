@@ -277,7 +277,7 @@ def _with_workload_facts(cluster: ClusterState, pod: Pod, shape: Pod) -> Pod:
         # Fixed words replace the real values, which could reveal names.
         empty_dir="data" if pod.empty_dir else "",
         data_store_evidence="a store" if sign_of_data(cluster, pod) else "",
-        writes_to_network_volume=pod.writes_to_network_volume or has_persistent_pvc(pod),
+        writes_to_network_volume=pod.writes_to_network_volume or has_persistent_pvc(cluster, pod),
     )
 
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.core.draining.workloads.local_data_tracking import update_data_records
+from agent.core.draining.workloads.pod_storage import DataLocation, data_location_of
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.plan import StateConfigMap
@@ -182,3 +183,12 @@ def test_advice_to_mark_an_old_directory_as_disposable_spares_the_workloads_curr
     message = told(decide(world(node, pods=(server,))), "NodeKept")
     assert f"{names.OBSERVED_DATA}-" in message
     assert (names.DISPOSABLE_WORKLOAD_PREFIX in message) == is_offered
+
+
+@pytest.mark.parametrize(("is_ephemeral", "location"), [(False, DataLocation.VOLUME), (True, DataLocation.MEMORY)])
+def test_pvc_that_is_named_after_its_pod_need_not_be_ephemeral(is_ephemeral, location):
+    redis = small("redis", owner_kind="", claims=("redis-data",), data_store_evidence="the image redis")
+    pvc = PersistentVolumeClaim(meta("redis-data", namespace="default"), "ebs", is_disposable=is_ephemeral)
+    there = own(1, redis)
+    cluster = ClusterState.of(world(there, volume_claims=(pvc,), volumes=(PersistentVolume(meta("ebs")),)))
+    assert data_location_of(cluster, there.pods[0]) is location
