@@ -156,21 +156,24 @@ def _simulate(
     failures, pinned_pods = _failures_of_moved_pods(pods, old_node_of, after)
     displaced = [failure for failure in after.failures if failure.pod not in old_node_of]
 
-    # Each node keeps only its first obstacle, so the order matters. A forceful disruption goes ahead if that one is
-    # permanent. So pinned pods come after the node's other pods, whose obstacles they would otherwise hide.
-    static_errors = {notice.name: notice.reason.message for notice in static_notices}
-    stuck = _stuck_static_nodes(nodes, static_launches, static_errors)
-    for key in sorted(failures, key=lambda key: key in pinned_pods):
+    obstacles: list[tuple[Candidate, Obstacle]] = []
+    for key, failure in failures.items():
         old_node = old_node_of[key]
-        if key in old_node.headroom and _can_restore_headroom_later(cluster, failures[key], reason):
+        if key in old_node.headroom and _can_restore_headroom_later(cluster, failure, reason):
             continue
-        obstacle = _stuck_by_pod(old_node, key, failures[key])
-        stuck.setdefault(old_node.claim.name, replace(obstacle, is_permanent=key in pinned_pods))
-    for candidate, obstacle in _stuck_by_displaced_or_bare_pods(nodes, displaced):
-        stuck.setdefault(candidate.claim.name, obstacle)
+        obstacle = _stuck_by_pod(old_node, key, failure)
+        obstacles.append((old_node, replace(obstacle, is_permanent=key in pinned_pods)))
+    obstacles += _stuck_by_displaced_or_bare_pods(nodes, displaced)
     if _can_be_postponed(reason):
         for candidate, blocker in _endless_drains(cluster, nodes, before, replacement.launches):
-            stuck.setdefault(candidate.claim.name, Obstacle(blocker, may_be_temporary=True))
+            obstacles.append((candidate, Obstacle(blocker, may_be_temporary=True)))
+
+    # Each node keeps only its first obstacle, and a forceful disruption goes ahead if that one is permanent. So the
+    # permanent ones come last, where they hide no reason to wait.
+    static_errors = {notice.name: notice.reason.message for notice in static_notices}
+    stuck = _stuck_static_nodes(nodes, static_launches, static_errors)
+    for candidate, obstacle in sorted(obstacles, key=lambda entry: entry[1].is_permanent):
+        stuck.setdefault(candidate.claim.name, obstacle)
 
     launch_count = len(replacement.launches)
     uses_whole_launch_rate = launch_count > 0 and launch_count == inputs.settings.launches_per_minute

@@ -7,10 +7,12 @@ import pytest
 
 from agent.core.decide import decide
 from agent.model import names
+from agent.model.kubernetes import Pod
 from agent.model.plan import Plan
+from agent.model.target_groups import TargetGroup
 from tests.build import NOW, ZONE_A
 from tests.core.consolidation.fit_on_existing_nodes_helpers import database, dear, disks, spot
-from tests.core.disruption.rules_disruption_helpers import going, guard, own, small, world
+from tests.core.disruption.rules_disruption_helpers import going, guard, kept, own, small, world
 
 
 @pytest.mark.parametrize("attached", [True, False])
@@ -63,3 +65,14 @@ def test_type_that_is_expensive_or_missing_in_replacement_zones_is_not_a_fallbac
     cheap = decide(dear(spot("b.xlarge", a=0.15, c=0.2), spot("c.xlarge", a=0.2, c=0.2), spot("d.xlarge", c=0.9)))
     assert cheap.launches[0].instance_types == ("b.xlarge", "c.xlarge")
     assert names.ZONE not in {entry.key for entry in cheap.launches[0].draft.requirements}
+
+
+@pytest.mark.parametrize("bare_pods", [(), (small("by-hand", owner_kind=""),)], ids=["alone", "with a bare pod"])
+def test_expired_node_waits_while_it_is_the_last_target_of_a_load_balancer(bare_pods: tuple[Pod, ...]) -> None:
+    expired = own(1, small("a"), *bare_pods, expire_after_seconds=60)
+    arn = "arn:aws:elasticloadbalancing:ap-northeast-2:123456789012:targetgroup/web/0a1b"
+    group = TargetGroup((expired.machine.id,), healthy=(expired.machine.id,))
+    plan = decide(world(expired, target_groups={arn: group}))
+    assert going(plan) == {}
+    assert "target group web has no other healthy target" in kept(plan)
+    assert going(decide(world(expired, own(2, small("b")))))["workers-1"] == "Expired"
