@@ -63,7 +63,7 @@ def render_user_template(text: str, values: Mapping[str, object]) -> str:
     environment.filters["verbatim"] = Verbatim
     try:
         return environment.from_string(text).render(values)
-    except (TemplateError, TypeError, ValueError, ArithmeticError, LookupError, AttributeError) as e:
+    except Exception as e:  # a template can raise anything, which must affect only its own class
         raise UserDataRenderError(f"userData is not a valid Jinja template: {_message_with_line(e)}") from e
 
 
