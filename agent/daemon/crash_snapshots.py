@@ -43,7 +43,7 @@ class CrashRecorder:
         self._saved_paths = {name: path for name, path in self._saved_paths.items() if name in bugs_by_file_name}
         for name, bug in bugs_by_file_name.items():
             if name not in self._saved_paths:
-                path = self._save_snapshot(name, snapshot)
+                path = self._save_snapshot(name, _replayable(snapshot, bug))
                 self._saved_paths[name] = path
                 log.error("decision.fault", part=bug.part, error=bug.message, at=bug.trace, file=path)
 
@@ -63,11 +63,8 @@ class CrashRecorder:
                 raise PermissionError(f"{self._directory.parent} belongs to another user")
             self._directory.mkdir(mode=0o700, exist_ok=True)
 
-            # The bug may come from the consolidation search in the subprocess, so the replay has to run that too.
-            # A snapshot that carries a search's result (``consolidated``) is replayed with that result instead.
-            replayable = msgspec.structs.replace(snapshot, consolidate=snapshot.consolidated is None)
             path = self._directory / file_name
-            path.write_bytes(snapshot_file.encode(replayable))
+            path.write_bytes(snapshot_file.encode(snapshot))
 
             oldest_first = sorted(self._directory.glob("*.json"), key=lambda file: file.stat().st_mtime)
             for old_file in oldest_first[:-MAX_FILES]:
@@ -76,6 +73,14 @@ class CrashRecorder:
             log.warning("fault.not_kept", error=str(error))
             return ""
         return str(path)
+
+
+def _replayable(snapshot: Snapshot, bug: InternalError) -> Snapshot:
+    """Return the snapshot whose decision hits the bug, even if that came from the subprocess's consolidation search."""
+    search_result = snapshot.consolidated
+    if search_result is not None and bug not in search_result.internal_errors:
+        return snapshot  # the bug may depend on this result, which a new search would replace
+    return msgspec.structs.replace(snapshot, consolidate=True, consolidated=None)
 
 
 def _file_name(bug: InternalError) -> str:

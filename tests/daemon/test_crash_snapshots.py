@@ -7,7 +7,8 @@ from click.testing import CliRunner
 from agent.cli import root
 from agent.core.decide import decide
 from agent.daemon.crash_snapshots import MAX_FILES, CrashRecorder
-from agent.model.plan import InternalError, Plan, Snapshot
+from agent.model.plan import ConsolidationResult, InternalError, Plan, Snapshot
+from agent.report.plans import snapshot_file
 from tests.build import NOW, snapshot
 from tests.core.exception_barrier_helpers import contradictory
 
@@ -37,3 +38,14 @@ def test_recurring_error_is_saved_once_and_only_the_newest_files_are_retained(tm
 def test_error_is_still_reported_if_its_snapshot_cannot_be_written() -> None:
     (fault,) = told(CrashRecorder(Path("/dev/null/faults")), contradictory()).internal_errors
     assert fault.file == ""
+
+
+def test_snapshot_repeats_the_consolidation_search_only_if_the_error_came_from_it(tmp_path: Path) -> None:
+    in_search, in_cycle = InternalError("search", "broken"), InternalError("validation", "broken")
+    result = ConsolidationResult(internal_errors=(in_search,))
+    world = snapshot(consolidate=False, consolidated=result)
+
+    plan = CrashRecorder(tmp_path).annotate(world, Plan(NOW, internal_errors=(in_search, in_cycle)))
+
+    saved = [snapshot_file.decode(Path(error.file).read_text()) for error in plan.internal_errors]
+    assert [(one.consolidate, one.consolidated) for one in saved] == [(True, None), (False, result)]
