@@ -27,7 +27,7 @@ from agent.model.user_messages import shell_quote
 from agent.preflight.account.iam_simulation import caller_role_arn, is_allowed
 from agent.preflight.account.suggested_iam_statements import format_allow_statement
 from agent.preflight.check_context import CheckContext
-from agent.preflight.finding import Finding, FindingSummary, NoteFinding
+from agent.preflight.finding import CallerFinding, Finding, FindingSummary, NoteFinding
 from agent.preflight.list_formatting import format_name_list
 from agent.report.plans.workloads_table import group_downtime, join_workload_names
 
@@ -140,7 +140,8 @@ def _check_target_group(
         raise  # a subclass of ``Denied``, but no policy would fix it
     except Denied as error:
         fix = f"add to this host's role: `{format_allow_statement(READ_ACTIONS, ['*'])}`"
-        problem = _GroupProblem(f"cannot be read: {error}", fix)
+        yield CallerFinding(GROUPS, "fail", f"{subject} cannot be read: {error}", fix)
+        return
 
     if problem is not None:
         yield Finding(GROUPS, "fail", f"{subject} {problem.description}", problem.fix)
@@ -184,7 +185,7 @@ def _check_registration_permissions(context: CheckContext, arn: str, subject: st
     if denied:
         statement = format_allow_statement(WRITE_ACTIONS, [arn])
         fix = f"add it to target_group_arns in Terraform, or add to this host's role: `{statement}`"
-        return Finding(GROUPS, "fail", f"{subject}: {denied[0]} is not allowed", fix)
+        return CallerFinding(GROUPS, "fail", f"{subject}: {denied[0]} is not allowed", fix)
     return Finding(GROUPS, "ok", f"{subject} accepts its nodes")
 
 

@@ -27,7 +27,7 @@ from agent.model.user_messages import shell_quote
 from agent.preflight.account.first_launch_dry_run import dry_run_finding, dry_run_launches
 from agent.preflight.account.suggested_iam_statements import baking_statements
 from agent.preflight.check_context import CheckContext
-from agent.preflight.finding import Finding, FindingSummary, Level, NoteFinding
+from agent.preflight.finding import CallerFinding, Finding, FindingSummary, Level, NoteFinding
 from agent.report.problems.detection import FIRST_POOL_ADVICE
 from agent.report.problems.expiring_dependencies import selector_not_found_problem
 
@@ -148,7 +148,7 @@ def check_baking_permissions(context: CheckContext) -> Iterator[Finding]:
         raise  # a subclass of ``Denied``, but no policy would fix it
     except Denied as error:
         fix = f"add to this host's role: `{baking_statements(context)}`"
-        yield Finding("baking", "warn", f"no image is baked, so nodes start more slowly: {error}", fix)
+        yield CallerFinding("baking", "warn", f"no image is baked, so nodes start more slowly: {error}", fix)
         return
 
     # The other permissions are not tried here. If one is missing, the daemon says so in the class's status.

@@ -36,7 +36,7 @@ _OTHER_CREDENTIALS_SUMMARY: Final = FindingSummary("checked with your AWS creden
 
 
 def downgrade_for_other_credentials(check: str, message: str) -> Finding:
-    """Return the "unknown" that replaces an "ok" if a permission was tested with a user's credentials."""
+    """Return the "unknown" that replaces a finding if a permission was tested with a user's credentials."""
     return Finding(
         check, "unknown", f"with your credentials, not the daemon's: {message}", brief=_OTHER_CREDENTIALS_SUMMARY
     )

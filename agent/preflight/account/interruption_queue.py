@@ -14,7 +14,7 @@ from agent.aws.interruptions import InterruptionQueue, QueueMessage, fetch_sched
 from agent.preflight.account.suggested_iam_statements import format_allow_statement
 from agent.preflight.account.vcpu_quotas import allows_capacity_type
 from agent.preflight.check_context import CheckContext
-from agent.preflight.finding import Finding
+from agent.preflight.finding import CallerFinding, Finding
 
 CHECK: Final = "interruptions"
 _QUEUE_ACTIONS: Final = ("sqs:DeleteMessage", "sqs:GetQueueUrl", "sqs:ReceiveMessage")
@@ -39,7 +39,7 @@ def check_interruptions(context: CheckContext) -> Iterator[Finding]:
             poll(context.session, context.clock())  # only tests the permission
         except Denied as error:
             fix = f"add to this host's role: `{format_allow_statement(error.operation, ['*'])}`"
-            yield Finding(CHECK, "warn", str(error), fix)
+            yield CallerFinding(CHECK, "warn", str(error), fix)
 
 
 def _check_queue(context: CheckContext, name_or_url: str) -> Finding:
@@ -53,13 +53,15 @@ def _check_queue(context: CheckContext, name_or_url: str) -> Finding:
     except NoCredentials, Retryable, Throttled:
         raise  # not about the queue, so ``run_checks`` reports them as "unknown"
     except AwsError as error:
+        message = f"the queue {name_or_url} cannot be read: {error}"
         if isinstance(error, Denied):
             fix = f"add to this host's role: `{_queue_statement(context, name_or_url)}`"
-        elif isinstance(error, Gone):
+            return CallerFinding(CHECK, "fail", message, fix)
+        if isinstance(error, Gone):
             fix = "correct interruptionQueue, or create the queue: interruption_queue = true in Terraform"
         else:
             fix = "interruptionQueue must be the name or URL of a queue in the cluster's region"
-        return Finding(CHECK, "fail", f"the queue {name_or_url} cannot be read: {error}", fix)
+        return Finding(CHECK, "fail", message, fix)
     return Finding(CHECK, "ok", f"interruption notices are read from the queue {name_or_url}")
 
 

@@ -27,7 +27,7 @@ from agent.model.ec2 import DEFAULT_MAX_PODS
 from agent.preflight.account import iam_simulation
 from agent.preflight.account.suggested_iam_statements import statements_for
 from agent.preflight.check_context import CheckContext
-from agent.preflight.finding import Finding
+from agent.preflight.finding import CallerFinding, Finding
 from agent.preflight.list_formatting import format_name_list, format_node_classes
 from agent.preflight.pod_inspection import find_env_or_flag
 
@@ -112,15 +112,7 @@ def _dropped_packets_warning(context: CheckContext, direct_routing: str, class_n
     return Finding(_SOURCE_CHECK, "warn", message, fix)
 
 
-def is_about_caller_permissions(finding: Finding) -> bool:
-    """Return whether a finding may be from ``_check_permission_to_turn_off``, so ``unapplied_manifests`` can drop it.
-
-    This goes by level: that function must never warn, and the check's other findings must be "warn" or "ok".
-    """
-    return finding.check == _SOURCE_CHECK and finding.level != "warn"
-
-
-def _check_permission_to_turn_off(context: CheckContext, class_names: list[str]) -> Finding:
+def _check_permission_to_turn_off(context: CheckContext, class_names: list[str]) -> CallerFinding:
     """Return a finding on whether the caller's role may turn the source/destination check off, by IAM simulation."""
     condition_values = {
         f"aws:ResourceTag/{names.TAG_CLUSTER}": context.settings.cluster_name,
@@ -136,11 +128,11 @@ def _check_permission_to_turn_off(context: CheckContext, class_names: list[str])
         is_allowed = iam_simulation.is_allowed(context, role, _MODIFY_INSTANCE, instance_arn, condition_values)
     except AwsError as error:
         message = f"{consequence}; its permission to do so could not be checked: {error}"
-        return Finding(_SOURCE_CHECK, "unknown", message, "`joinery try NODEPOOL`")
+        return CallerFinding(_SOURCE_CHECK, "unknown", message, "`joinery try NODEPOOL`")
     if is_allowed:
-        return Finding(_SOURCE_CHECK, "ok", f"the daemon may turn the source/destination check off for {classes}")
+        return CallerFinding(_SOURCE_CHECK, "ok", f"the daemon may turn the source/destination check off for {classes}")
     fix = f"add to this host's role: `{statements_for(_MODIFY_INSTANCE, context)}`"
-    return Finding(_SOURCE_CHECK, "fail", f"{consequence}, and {_MODIFY_INSTANCE} is not allowed", fix)
+    return CallerFinding(_SOURCE_CHECK, "fail", f"{consequence}, and {_MODIFY_INSTANCE} is not allowed", fix)
 
 
 def _detect_routing(context: CheckContext) -> _Routing:

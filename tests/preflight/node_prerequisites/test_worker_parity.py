@@ -23,7 +23,7 @@ from agent.preflight.new_nodes.joining import _hosts_file_findings, check_endpoi
 from agent.preflight.scheduling_pitfalls import check_daemonset_tolerations, check_requests
 from agent.preflight.zone_labels import check_zone_labels
 from tests.build import left_folder
-from tests.preflight.node_prerequisites.making import Cluster, Running, made
+from tests.preflight.node_prerequisites.making import CLASS, Cluster, Running, made
 from tests.sim.aws.server import REGION, World
 from tests.sim.conftest import server, session, world
 
@@ -184,6 +184,21 @@ def test_with_other_credentials_check_evaluates_the_daemons_permissions_or_says_
         *(("launch", "unknown"), ("prices", "unknown")),
     }
     assert any(one.message.endswith("role/control) may not call pricing:GetProducts") for one in findings)
+
+
+def test_permissions_of_other_credentials_neither_pass_nor_fail_for_the_daemon(cluster: Cluster) -> None:
+    cluster.change_class({"sourceDestCheck": False})
+    group = f"arn:aws:elasticloadbalancing:{REGION}:123456789012:targetgroup/web/0123456789abcdef"
+    cluster.api.merge_patch(api_paths.node_classes(CLASS), {"metadata": {"annotations": {names.TARGET_GROUPS: group}}})
+    for action in ("GetQueueUrl", "DescribeInstanceStatus", "DescribeTargetGroups", "DescribeSnapshots"):
+        cluster.world.server.fault(action, code="AccessDenied", status=403, times=-1)
+    settings = cluster.settings.model_copy(update={"interruption_queue": "notices", "bake_images": True})
+    site = CheckContext(settings, cluster.api, "", cluster.world.session, cluster.site().clock)
+    wanted = {"source-check", "interruptions", "target-groups", "baking"}
+
+    levels = {(one.check, one.level) for one in run_checks(site) if one.check in wanted}
+
+    assert levels == {(check, "unknown") for check in wanted}
 
 
 def test_simulated_denial_by_a_service_control_policy_is_reported_as_unknown(cluster: Cluster) -> None:
