@@ -62,6 +62,15 @@ def test_pause_is_reported_once_and_again_after_a_resume() -> None:
     assert len(_cycle(journal, paused=True)) == 1
 
 
+def test_notices_for_pods_of_the_same_name_in_two_namespaces_are_each_logged_once() -> None:
+    notices = tuple(Notice("Pod", "db-0", Reason("MarkIgnored", f"in {space}"), namespace=space) for space in "ab")
+    journal = CycleLogger(None)
+    with capture_logs() as said:
+        for _ in range(2):
+            journal.publish(snapshot(), Plan(now=NOW, notices=notices), ())
+    assert [entry["event"] for entry in said].count("notice") == 2
+
+
 def test_notice_is_not_repeated_after_a_cycle_in_which_its_nodeclaim_was_busy() -> None:
     claim, node, _ = joined(1)
     journal, seen = CycleLogger(None), snapshot(claims=(msgspec.structs.replace(claim, node_name=node.name),))
