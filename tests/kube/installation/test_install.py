@@ -376,6 +376,16 @@ def test_force_leaves_instances_running_but_no_finalizer_of_ours(server: Install
     assert server.objects[f"{CLASSES}/default"]["metadata"]["finalizers"] == []
 
 
+def test_force_removes_the_finalizer_of_a_nodeclaim_that_changes_meanwhile(server: InstallServer, api: KubeApi) -> None:
+    install(api, all_objects())
+    path = claim(server)
+    server.fail("PATCH", "nodeclaims", 409, "Conflict")
+
+    uninstall(api, force=True)
+
+    assert server.objects[path]["metadata"]["finalizers"] == ["example.com/other"]
+
+
 def test_force_uncordons_only_nodes_that_joinery_cordoned(server: InstallServer, api: KubeApi) -> None:
     install(api, all_objects())
     booked = server.objects[claim(server)]
