@@ -152,19 +152,21 @@ ami.add_command(bake)
 ami.add_command(bump)
 
 
-def _read_classes(api: KubeApi, names: Sequence[str]) -> Iterator[ParsedNodeClass]:
-    """Yield the named EC2NodeClasses from the cluster. Without names, yield all classes, sorted by name.
+def _read_classes(api: KubeApi, names: Sequence[str]) -> list[ParsedNodeClass]:
+    """Return the named EC2NodeClasses from the cluster. Without names, return all classes, sorted by name.
 
-    Raises ``ClickException`` on reaching a name that does not exist, after the earlier classes have been yielded.
+    Raises ``ClickException`` if a name does not exist.
     """
     if not names:
         node_classes = [parse_node_class(item) for item in list_items(api, api_paths.node_classes())]
-        yield from sorted(node_classes, key=lambda node_class: node_class.meta.name)
-    for name in names:
+        return sorted(node_classes, key=lambda node_class: node_class.meta.name)
+    named_classes = []
+    for name in dict.fromkeys(names):
         try:
-            yield parse_node_class(msgspec.json.decode(api.get(api_paths.node_classes(name))))
+            named_classes.append(parse_node_class(msgspec.json.decode(api.get(api_paths.node_classes(name)))))
         except NotFound as error:
             raise click.ClickException(f"there is no EC2NodeClass {name}") from error
+    return named_classes
 
 
 def _bump_class(api: KubeApi, image_finder: ImageFinder, node_class: ParsedNodeClass, *, dry_run: bool) -> _BumpResult:
