@@ -103,6 +103,10 @@ def _instance_id_of(api: KubeApi, name: str) -> str:
             if item["metadata"]["name"] != name:
                 continue
             provider_id = (item.get(section) or {}).get("providerID", "")  # aws:///ZONE/INSTANCE_ID
+            if not provider_id and path == api_paths.nodes():  # usual for a node that was joined by hand
+                raise click.ClickException(
+                    f"node {name} has no providerID; specify its instance ID: `joinery logs i-…`"
+                )
             if not provider_id:
                 raise click.ClickException(
                     f"{name} has no instance yet; to see why: `kubectl describe nodeclaim {shell_quote(name)}`"
