@@ -4,6 +4,7 @@ import msgspec
 
 from agent.core.decide import decide
 from agent.core.explanations.nodes import explain_node
+from agent.model import names
 from agent.snapshot.server_defaults import decode_node_with_taints
 from tests.build import NOW
 from tests.core.disruption.rules_disruption_helpers import own, running, world
@@ -46,3 +47,15 @@ def test_pending_pod_whose_volume_is_on_a_terminating_node_gets_that_reason() ->
     assert pool == ""
     assert f"its volume (PersistentVolumeClaim data) is on node {node.node.name}, which is being removed" in str(reason)
     assert "kubectl delete pvc -n default data" in str(reason)
+
+
+def test_reason_names_the_volume_if_the_pod_also_selects_the_terminating_node() -> None:
+    there = with_local_volume(1)
+    node = there.pop("node")
+    leaving = msgspec.structs.replace(node.claim, meta=msgspec.structs.replace(node.claim.meta, deleted_at=NOW))
+    pending = {"node_name": None, "phase": "Pending", "unschedulable": True}
+    selector = {names.HOSTNAME: node.node.name}
+    waiting = tuple(msgspec.structs.replace(p, node_selector=selector, **pending) for p in node.pods)
+    plan = decide(world(node._replace(claim=leaving, pods=waiting), **there))
+    ((_, reason),) = plan.scheduling_failures[0].reasons
+    assert reason.message.startswith("its volume")
