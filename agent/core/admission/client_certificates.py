@@ -45,7 +45,9 @@ Base workers wait that long for a new control plane.
 """
 _MAX_CLOCK_SKEW: Final = timedelta(minutes=5)
 """How far the time of an AWS signature may be from the CSR's creation. AWS itself accepts up to 15 minutes."""
-_CLOCK_ADVICE: Final = "its clock must be synchronized with 169.254.169.123, for example by chrony"
+_CLOCK_ADVICE: Final = (
+    "synchronize its clock with the Amazon Time Sync Service (169.254.169.123), for example by chrony"
+)
 
 _BOOTSTRAP_USER_PREFIX: Final = "system:bootstrap:"
 _NODE_USER_PREFIX: Final = "system:node:"
@@ -277,14 +279,17 @@ def _why_invalid_node_name(node_name: str, evidence: CsrEvidence) -> str:
     """Check the form of an instance ID. A private DNS name passes, and ``review`` compares it with the instance's."""
     if evidence.node_name != "instance-id" or INSTANCE_ID_PATTERN.fullmatch(node_name):
         return ""
-    return f"{node_name} is not an EC2 instance ID, but nodes that join with this token are named after their instance"
+    return (
+        f"{node_name} is not an EC2 instance ID, but nodes that join with this bootstrap token must be named after "
+        "their instance ID"
+    )
 
 
 def _why_not_worker(instance: Instance, cluster: ClusterIdentity) -> str:
     role = instance.tags.get(names.TAG_ROLE, "")
     cluster_uid = instance.tags.get(names.TAG_CLUSTER_UID, "")
     if role == _ROLE_TAG_CONTROL_PLANE:
-        return f"{instance.id} is a control plane instance, which never joins with this token"
+        return f"{instance.id} is a control plane instance, which never joins with this bootstrap token"
     if instance.bake:  # a temporary instance from which Joinery builds an AMI
         return f"{instance.id} is the builder of a baked image, which never joins"
     if instance.tags.get(names.TAG_CLUSTER) != cluster.name:
@@ -314,7 +319,8 @@ def _why_not_newly_booted(request: CertificateRequest, instance: Instance, evide
         return ""
     return (
         f"instance {instance.id} was started more than {format_duration(_JOIN_WINDOW_SECONDS)} before the request, "
-        "and the token alone admits only instances that are booting; replace the instance, or use: `joinery join`"
+        "and the bootstrap token alone admits only instances that are booting; replace the instance, or use: "
+        "`joinery join`"
     )
 
 
@@ -408,7 +414,7 @@ def why_signature_time_invalid(request: CertificateRequest, timestamp: str) -> s
     try:
         signed_at = datetime.strptime(timestamp, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
     except ValueError:
-        return f"its signature has no time: {timestamp}"
+        return f"its signature has no valid timestamp: {timestamp}"
     created_at = request.meta.created_at
     if created_at is None:
         return ""
@@ -418,7 +424,10 @@ def why_signature_time_invalid(request: CertificateRequest, timestamp: str) -> s
 
     minutes = round(skew.total_seconds() / 60)
     direction = "before" if signed_at < created_at else "after"
-    return f"it was signed {minutes} minutes {direction} it arrived; if this is the instance itself, {_CLOCK_ADVICE}"
+    return (
+        f"the request was signed {minutes} minutes {direction} it arrived; if the instance itself sent it, "
+        f"{_CLOCK_ADVICE}"
+    )
 
 
 def why_caller_invalid(caller: str, expected: str) -> str:

@@ -60,8 +60,11 @@ def review_serving(request: CertificateRequest, instance: Instance | None, clust
 
     node_name = requested_node_name(request)
     if problem := _why_not_approvable(request, instance):
-        return defer(f"the serving certificate of node {node_name} is not approved: {problem}")
-    message = f"node {node_name} may serve as {_format_sans(request.sans)}, which belong to instance {instance.id}"
+        return defer(f"the kubelet serving certificate of node {node_name} is not approved: {problem}")
+    message = (
+        f"the kubelet serving certificate of node {node_name} is approved for {_format_sans(request.sans)}, because "
+        f"EC2 confirms that each name and address belongs to instance {instance.id}"
+    )
     return CsrVerdict("approve", Reason("CertificateApproved", message))
 
 
@@ -73,7 +76,10 @@ def approvable_requests(snapshot: Snapshot) -> list[CertificateRequest]:
 def notices(cluster: ClusterState) -> tuple[Notice, ...]:
     """Return a warning for each worker that is waiting for a serving certificate that Joinery will not approve."""
     snapshot = cluster.snapshot
-    advice = "kubectl logs fails there; look for a host name or a --node-ip that the userData sets"
+    advice = (
+        "kubectl logs fails on that node without a valid certificate; check whether the node's userData sets a host "
+        "name or a --node-ip that EC2 did not assign"
+    )
     warnings = []
     for request, verdict in _review_newest_requests(snapshot):
         failed_review = verdict.decision == "ignore" and verdict.reason is not None
@@ -112,9 +118,9 @@ def _why_not_approvable(request: CertificateRequest, instance: Instance) -> str:
     if error := request.fault or request.key_error:
         return error
     if request.organizations != (_NODES_GROUP,) or tuple(sorted(request.usages)) not in _ALLOWED_USAGES:
-        return "its organizations or usages are not those of a kubelet's serving certificate"
+        return "the request's organizations or usages are not those of a kubelet's serving certificate"
     if not request.sans:
-        return "it names no host and no address"
+        return "the request lists no DNS name and no IP address"
 
     # The instance ID is included because it is the node's name by default.
     addresses = (instance.id, instance.private_dns, instance.private_ip, *instance.addresses)

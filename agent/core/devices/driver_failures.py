@@ -197,7 +197,8 @@ class DriverFailureDetector:
             if self._devices_provide(need, expected) and not self._node_provides(node, need):
                 message = (
                     f"its node {node.name} was launched for pod {pod_key}, but published other devices than expected; "
-                    "compare its ResourceSlices with the claim, and correct the claim, the driver or a NodeOverlay"
+                    "compare the node's ResourceSlices with the pod's ResourceClaim, and correct the claim, the "
+                    "driver or a NodeOverlay"
                 )
                 yield DriverFailure(claim, resource, registered_at, message)
 
@@ -277,8 +278,8 @@ def _new_pause(cluster: ClusterState, pool: NodePool, failure: DriverFailure, *,
         until = failure.failed_at + _INDEFINITE_PAUSE
         until_text = "the NodePool or its EC2NodeClass is changed"
     message = (
-        f"{failure.message}. It launches no more nodes for such devices until {until_text}, "
-        "or until that node is gone and you run `joinery resume`"
+        f"{failure.message}. The NodePool launches no more nodes for such devices until {until_text}, or until that "
+        "node is gone and you run `joinery resume`"
     )
     kind = BackoffKind.MISSING_DEVICES
     reason = Reason(kind.code, message)

@@ -19,7 +19,7 @@ from agent.model.reasons import pluralize
 
 _ALLOCATION_MODE_ADVICE: Final = (
     "allocationMode All takes every matching device of a node, whatever else is claimed or constrained, and a claim "
-    f"gets at most {MAX_DEVICES_PER_CLAIM}; use count"
+    f"gets at most {MAX_DEVICES_PER_CLAIM}; use allocationMode ExactCount with a count instead"
 )
 _OVERLAY_ADVICE: Final = "a NodeOverlay can describe more devices (docs/nodes/gpu.md)"
 
@@ -95,7 +95,7 @@ def _why_selector_fails(selector: str, devices: Sequence[Device], matches: Match
     predictable_names = _predictable_names(devices)
     for failure in failures:
         if failure.missing and failure.missing not in predictable_names:
-            return f"it selects devices by {failure.missing}: Joinery cannot predict that for a new node"
+            return f"it selects devices by {failure.missing}: Joinery cannot predict that value for a new node"
 
     selector_on_one_line = " ".join(selector.split())
     for failure in failures:

@@ -339,7 +339,7 @@ def _why_no_candidate(cluster: ClusterState, claim: NodeClaim, node: Node | None
         return f"NodePool {pool.name} cannot be used: {'; '.join(pool.faults)}"
     if node is not None and any(pod.nominated_node == node.name for pod in cluster.unbound_pods):
         return "a pod is about to be scheduled on it"
-    return "it is being changed right now"
+    return "another operation on the node is in progress"
 
 
 def _disruption_causes(cluster: ClusterState, plan: Plan, candidate: Candidate) -> Iterator[DisruptionCause]:

@@ -215,8 +215,8 @@ def _pod_state(
     if pod.meta.deleted_at is not None:
         return "NotPending", "is being deleted, so no node is launched for it"
     if not is_pending(pod):
-        cause = "the scheduler has not reported that it finds no node for it (PodScheduled is not Unschedulable)"
-        return "NotPending", f"{cause}: it is being scheduled, or has a scheduling gate"
+        cause = "the scheduler has not marked the pod as unschedulable (PodScheduled is not Unschedulable)"
+        return "NotPending", f"{cause}: the pod is still being scheduled, or has a scheduling gate"
     if find_preemptors(snapshot, (pod,)):
         return "NotPending", f"the scheduler is preempting other pods for it on node {pod.nominated_node}"
     return "Waiting", "no launch is planned at the moment, and no node has capacity for it"

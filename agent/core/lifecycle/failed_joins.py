@@ -110,7 +110,7 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
     for pool in cluster.snapshot.pools:
         if pool.name in descriptions_by_pool:
             descriptions = ", ".join(descriptions_by_pool[pool.name])
-            message = f"where its pods allow it, NodePool {pool.name} avoids {descriptions}"
+            message = f"where pods can use other capacity, NodePool {pool.name} avoids {descriptions}"
             reason = Reason(BackoffKind.FAILED_JOIN.code, message)
             yield Notice("NodePool", pool.name, reason, uid=pool.meta.uid, warning=False)
 

@@ -109,9 +109,10 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
             bake_advice = f"then bake a new image, and wait until it is in use: `{bake_command}`; "
         message = (
             f"node {node.name} was launched for Kubernetes {pool.meta.annotations[names.KUBERNETES_VERSION]}, but has "
-            f"kubelet {node.kubelet_version}, so only nodes with an even older kubelet are replaced; the package "
-            f"source lacks that release, or the image or the userData of EC2NodeClass {pool.node_class} installs "
-            f"another one, so fix that; {bake_advice}to try again: `joinery upgrade-nodes {shell_quote(pool_name)}`"
+            f"kubelet {node.kubelet_version}, so only nodes with an even older kubelet are replaced; either the "
+            "package repository lacks the requested release, or the image or the userData of EC2NodeClass "
+            f"{pool.node_class} installs a different kubelet, so correct the repository or the EC2NodeClass; "
+            f"{bake_advice}to try again: `joinery upgrade-nodes {shell_quote(pool_name)}`"
         )
         yield Notice("NodePool", pool_name, Reason("UpgradeFailed", message), uid=pool.meta.uid)
 

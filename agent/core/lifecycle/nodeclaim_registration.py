@@ -58,9 +58,9 @@ def registration_step(cluster: ClusterState, claim: NodeClaim) -> ReconcileResul
     if not node.has_taint(names.UNREGISTERED_TAINT) and names.REGISTERED not in node.meta.labels:
         reason = Reason(
             "UnregisteredTaintMissing",
-            f"node {node.name} registered without the taint {names.UNREGISTERED_TAINT}:NoExecute; "
-            "pods may have been scheduled before it had its labels and taints; "
-            "let the userData register the kubelet with that taint",
+            f"node {node.name} registered without the taint {names.UNREGISTERED_TAINT}:NoExecute; pods may have been "
+            "scheduled before the node had its NodePool's labels and taints; change the userData of the EC2NodeClass "
+            "so that the kubelet registers with that taint",
         )
         notices = (*notices, Notice("Node", node.name, reason, uid=node.meta.uid))
     return ReconcileResult((_register_action(cluster, claim, node),), notices, joined=True)
@@ -122,9 +122,8 @@ def _taints_after_registration(claim: NodeClaim, node: Node) -> tuple[Taint, ...
 def _impostor_notice(claim: NodeClaim, node: Node) -> Notice:
     reason = Reason(
         "NodeImpersonation",
-        f"node {node.name} has the provider ID of NodeClaim {claim.name} ({claim.provider_id}) but is not its "
-        "instance; "
-        "it is not registered; if you do not own its host, delete the Node, and revoke the token that this command "
-        "lists: `joinery token list`",
+        f"node {node.name} has the provider ID of NodeClaim {claim.name} ({claim.provider_id}) but is not that "
+        "NodeClaim's instance; Joinery does not register the node; if the machine is not yours, delete the Node, and "
+        "revoke the token that this command lists: `joinery token list`",
     )
     return Notice("Node", node.name, reason, uid=node.meta.uid)

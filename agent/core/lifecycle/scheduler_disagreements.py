@@ -282,11 +282,11 @@ def _rejection_backoff(cluster: ClusterState, pod: Pod, node_name: str, claim: N
     previous = backoffs.find_last(cluster.snapshot, kind, _backoff_subject(pod))
     until = backoffs.end_after_failure(cluster.snapshot.now, kind, previous)
     pool = cluster.pool_of(claim) if claim is not None else None
-    no_node = "No node" if pod.gang else "Apart from one new node on which such pods are tried, no node"
+    no_node = "No node" if pod.gang else "Except for one new node to test whether such pods can be scheduled, no node"
     message = (
-        f"there is capacity for it on node {node_name}, but {pod.scheduler_name or 'kube-scheduler'} does not bind it: "
-        f"{_shortened_message(pod)}. {no_node} is kept or launched for it "
-        f"before {until:%Y-%m-%d %H:%M} UTC, unless you run `joinery resume`"
+        f"there is capacity for the pod on node {node_name}, but {pod.scheduler_name or 'kube-scheduler'} does not "
+        f"bind it: {_shortened_message(pod)}. {no_node} is kept or launched for the pod before {until:%Y-%m-%d %H:%M} "
+        "UTC, unless you run `joinery resume`"
     )
     # Carrying the NodeClaim over remembers that a new node has been tried, so that no other one is launched.
     tried_claim = previous.claim if previous is not None else ""

@@ -64,10 +64,10 @@ def explain_missing_metrics(node_names: Sequence[str], requests: Iterable[Certif
     if nodes_with_csr:
         csr_names = [csr_by_node[name] for name in nodes_with_csr[:_MAX_NODES_IN_MESSAGE]]
         causes.append(
-            f"nobody has approved the request for a serving certificate of {format_node_names(nodes_with_csr)}; "
-            f"check that it has only its instance's names and addresses: "
-            f"`kubectl describe csr {shell_quote(*csr_names)}`; "
-            f"then approve it: `kubectl certificate approve {shell_quote(*csr_names)}`"
+            "nobody has approved the request for a kubelet serving certificate of "
+            f"{format_node_names(nodes_with_csr)}; check that the request lists only the names and addresses of the "
+            f"node's instance: `kubectl describe csr {shell_quote(*csr_names)}`; then approve it: `kubectl "
+            f"certificate approve {shell_quote(*csr_names)}`"
         )
     if other_nodes:
         causes.append(

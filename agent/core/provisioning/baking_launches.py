@@ -191,8 +191,11 @@ def _why_baking_is_blocked(
         return Reason("NotSuited", "its NodePools allow only reserved capacity, which a test node would take from pods")
     instance_type, offering = cheapest
     if offering.price_nano_usd > baking_instances.MAX_TEST_NODE_PRICE and not _has_opted_in(cycle, node_class):
-        cause = f"each image needs a test node for a few minutes, at ${offering.price_nano_usd / 1e9:.2f}/h"
-        return Reason("NotSuited", f"{cause}; set spec.bake: true to bake it anyway")
+        cause = (
+            "each baked image is tested on a node that runs for a few minutes, at "
+            f"${offering.price_nano_usd / 1e9:.2f}/h"
+        )
+        return Reason("NotSuited", f"{cause}; set spec.bake: true in the EC2NodeClass to bake anyway")
 
     launch_times = sorted(instance.launched_at for instance in _baking_instances_of(cycle, node_class))
     if len(launch_times) >= _MAX_INSTANCES_PER_HOUR:

@@ -135,7 +135,7 @@ def next_backoff(cluster: ClusterState, gang: Gang, reasons: PoolReasons) -> Bac
         causes.append(f"expendable pod {pod.key} uses capacity there, which the gang's scheduler has not freed")
 
     message = (
-        f"gang {gang.name} could not start on its nodes ({'; '.join(causes)}). Joinery removes them, and "
+        f"gang {gang.name} could not start on its nodes ({'; '.join(causes)}). Joinery removes those nodes, and "
         f"retries at {retry_at:%H:%M} UTC, or immediately after `joinery resume`"
     )
     first_pod_key = next(iter(gang.pods))

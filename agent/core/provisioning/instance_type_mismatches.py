@@ -173,7 +173,7 @@ def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask
             return f"{' → '.join(chain)}; {advice}"
         remaining = narrowed
         applied.append(constraint)
-    return f"{' → '.join(chain)}; each of its constraints matches some types, but no type matches them all"
+    return f"{' → '.join(chain)}; each of the pod's constraints matches some types, but no type matches them all"
 
 
 def _why_devices_are_missing(offerings: OfferingIndex, pool: NodePool, pool_mask: OfferingMask, group: PodGroup) -> str:
@@ -308,7 +308,7 @@ def _advice_for_missing_reservation(
     if not asks_for_reservation or class_offerings.mask_matching(Requirements({key: values})):
         return ""
     cause = f"EC2NodeClass {pool.node_class} currently matches no such capacity reservation"
-    return f"{cause}; if one starts later, pods wait for it"
+    return f"{cause}; if your reservation has not started yet, pods that need it wait until it starts"
 
 
 def _advice_for_conflict(offerings: OfferingIndex, later: _Constraint, earlier: _Constraint, group: PodGroup) -> str:
@@ -429,8 +429,9 @@ def _advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: _Con
     pool_requirements = _pool_requirements(pool)
     if _lacks_zone_ids(class_offerings, key, pool_requirements):
         return (
-            f"only the status of EC2NodeClass {pool.node_class} maps zone names to IDs, and it is missing: use "
-            f"only names or only IDs, or add it: `kubectl get ec2nodeclass {shell_quote(pool.node_class)} -o yaml`"
+            f"the status of EC2NodeClass {pool.node_class}, which maps zone names to zone IDs, is missing: use only "
+            f"names or only IDs, or add the status from: `kubectl get ec2nodeclass {shell_quote(pool.node_class)} -o "
+            "yaml`"
         )
     if not pool_requirements.get(key).intersects(values):
         pool_text = _describe_requirement(key, pool_requirements.get(key))
@@ -441,7 +442,8 @@ def _advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: _Con
     matching = class_offerings.mask_matching(Requirements({key: values}))
     if (excluding := _excluding_pool_requirement(class_offerings, pool, matching)) is not None:
         return (
-            f"no type has both this label and the NodePool's {excluding}; remove it from the pod, or relax the NodePool"
+            f"no type has both this label and the NodePool's {excluding}; remove this requirement from the pod, or "
+            "relax the NodePool's requirements"
         )
 
     pool_values = offerings.label_values(offerings.mask_of_pool(pool.name), key)
@@ -458,7 +460,10 @@ def _advice_for_special_label(key: str, values: ValueSet, group: PodGroup) -> st
     if key == names.OS and values.only_value == "windows":
         return "it is a Windows pod, and Joinery launches only Linux nodes"
     if key in {names.CONTROL_PLANE, "node-role.kubernetes.io/master"}:
-        return "it requires a control plane node, and Joinery launches none; free up capacity there, or change the pod"
+        return (
+            "it requires a control plane node, and Joinery launches none; free up capacity on the control plane, or "
+            "remove that requirement from the pod"
+        )
     if key == _LEGACY_NODEPOOL_LABEL:
         return f"since Karpenter 0.32 that label is called {names.NODEPOOL}; use that name in the pod"
     if volume := describe_volume(group, key):

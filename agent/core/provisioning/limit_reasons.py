@@ -38,7 +38,7 @@ def explain_price_cap(inputs: SchedulingInput, total_price: int, node_price: int
     # The surcharge is mentioned only if the node would fit without it.
     if current_price + node_price <= price_cap:
         message += f", ${_usd(fallback_surcharge)}/h is reserved until EC2 has chosen the types of new nodes"
-    message += f", and the cheapest suitable one costs ${_usd(node_price)}/h more"
+    message += f", and the cheapest suitable new node costs ${_usd(node_price)}/h more"
     return Reason("MaxPricePerHour", f"{message}, which exceeds maxPricePerHour ${_usd(price_cap)}")
 
 

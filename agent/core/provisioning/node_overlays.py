@@ -291,7 +291,7 @@ def _pool_labels_by_class(types_by_class: _TypesByClass, pools: Iterable[NodePoo
 def _conflict_message(other: NodeOverlay, price_or_resource: str, type_name: InstanceTypeName) -> str:
     return (
         f"it conflicts with NodeOverlay {other.meta.name}, which has the same weight, over the {price_or_resource} of "
-        f"{type_name}; give one of them a higher weight. Until then, this one has no effect"
+        f"{type_name}; give one of the two a higher spec.weight. Until then, this NodeOverlay has no effect"
     )
 
 
@@ -303,5 +303,6 @@ def _partial_class_message(
     others = sorted(str(pool) for pool in all_pools if str(pool) not in selected)
     return (
         f"it sets spec.capacity for nodes of NodePool {', '.join(selected)} but not of {', '.join(others)}, which "
-        f"share EC2NodeClass {class_name}; give them separate EC2NodeClasses. Until then, it has no effect"
+        f"share EC2NodeClass {class_name}; give those NodePools separate EC2NodeClasses. Until then, this NodeOverlay "
+        "has no effect"
     )

@@ -195,9 +195,9 @@ def _count_tainted_node(
 ) -> Backoff:
     """Return the record of an undeclared taint, with one more node counted than in the ``previous`` record."""
     message = (
-        f"the taint {format_taint(repelled.taint)} kept pods off their new node {repelled.node.name}, "
-        "which costs a second node. If the taint is temporary, add it to the NodePool's startupTaints; "
-        "if it is permanent, to its taints"
+        f"the taint {format_taint(repelled.taint)} kept pods off their new node {repelled.node.name}, which costs a "
+        "second node. If the taint is temporary, add it to the NodePool's startupTaints; if it is permanent, add it "
+        "to the NodePool's taints"
     )
     kind = BackoffKind.UNDECLARED_TAINT
     joined_at = repelled.node.meta.created_at or cluster.snapshot.now
@@ -211,9 +211,8 @@ def _runaway_reason(attempts: list[_RepelledPod]) -> Reason:
     descriptions = sorted(f"{attempt.node.name} has {format_taint(attempt.taint)}" for attempt in attempts)
     examples = ", ".join(descriptions[:_MAX_LISTED_NODES])
     message = (
-        f"{len(attempts)} nodes were launched for it, but taints keep it off them ({examples}), "
-        "so no more are launched. "
-        "Find out what sets the taint. If it is temporary, add it to the NodePool's startupTaints; otherwise "
-        "tolerate or remove it. To try new nodes anyway: `joinery resume`"
+        f"{len(attempts)} nodes were launched for the pod, but it does not tolerate their taints ({examples}), so no "
+        "more are launched. Find out what sets the taint. If the taint is temporary, add it to the NodePool's "
+        "startupTaints; otherwise tolerate or remove it. To try new nodes anyway: `joinery resume`"
     )
     return Reason("FailedScheduling", message)

@@ -96,7 +96,9 @@ def _count_replicas(inputs: SchedulingInput, pool: NodePool) -> int:
 
 def _node_limit_reason(pool: NodePool) -> Reason:
     limit = pluralize(pool.limits[NODE_COUNT_LIMIT], "node")
-    return Reason("LimitExceeded", f"NodePool {pool.name} may have {limit}, including those being removed")
+    return Reason(
+        "LimitExceeded", f"NodePool {pool.name} is limited to {limit} (spec.limits), including those being removed"
+    )
 
 
 def _launch_replicas(

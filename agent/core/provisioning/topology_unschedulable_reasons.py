@@ -50,8 +50,8 @@ def explain_topology_failure(
     if host_affinities:
         selector_text = selectors.describe(host_affinities[0])
         return (
-            f"its affinity by {names.HOSTNAME} to pods with {selector_text}: "
-            "no node with such a pod has capacity for it"
+            f"its affinity by {names.HOSTNAME} to pods with {selector_text}: no node that runs a matching pod has "
+            "capacity for this pod"
         )
 
     if not rules.keys:
@@ -181,5 +181,6 @@ def _describe_exceeded_spreads(rules: TopologyRules, location: NodeDomains) -> I
             emptiest_domains = sorted(name for name, pod_count in pod_counts.items() if pod_count == min_pod_count)
             listed = ", ".join(emptiest_domains[:_MAX_LISTED_DOMAINS])
             yield (
-                f"{prefix} and {listed} has {min_pod_count}, where no node has capacity for it and none can be launched"
+                f"{prefix} and {listed} has {min_pod_count}, where no node has capacity for the pod and none can be "
+                "launched"
             )

@@ -79,6 +79,6 @@ def _exclusion_reason(cluster: ClusterState, pod: Pod, worker: Node, pool: NodeP
         f"its workload reads {pod.read_only_host_path} on fixed worker {worker.name}, "
         f"and the userData of EC2NodeClass {pool.node_class} does not mention that path"
     )
-    advice = f"create them in that userData; {other_source_advice(cluster, pod)}"
+    advice = f"create the files in that userData; {other_source_advice(cluster, pod)}"
     message = f"{cause}, so a new node would lack those files; {advice}"
     return Reason("FailedScheduling", message, brief=cause)

@@ -149,7 +149,9 @@ class SchedulingInput(msgspec.Struct, frozen=True):
             return self.known_unschedulable.get(pod.key)
         # Joinery does support ResourceClaims (DRA). They are listed as unsupported only while it cannot read them.
         if pod.device_claims and pod.unsupported == (RESOURCE_CLAIMS_FIELD,):
-            advice = "that needs Kubernetes 1.34 or later, and the permissions that joinery install grants"
+            advice = (
+                "reading ResourceClaims needs Kubernetes 1.34 or later, and the permissions that joinery install grants"
+            )
             return Reason("UnsupportedConstraint", f"its {RESOURCE_CLAIMS_FIELD} cannot be read at present; {advice}")
         fields = ", ".join(pod.unsupported)
         message = f"Joinery does not support pods with {fields}, so no node is launched for it"

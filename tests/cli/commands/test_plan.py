@@ -282,8 +282,8 @@ def test_zone_name_matches_zone_id_only_if_nodeclass_status_maps_them(
     named = CLASS | {"metadata": {"name": "default"}}
     asked = [limited, web, named]
     refused = run("-f", "-", stdin=json.dumps({"kind": "List", "items": asked})).stdout
-    assert "only the status of EC2NodeClass default maps zone names to IDs, and it is missing: " in refused
-    assert "or add it:\n" in refused
+    assert "the status of EC2NodeClass default, which maps zone names to zone IDs, is missing: " in refused
+    assert "or add the status from:\n" in refused
     subnets = [{"id": "subnet-1", "zone": "us-east-1a", "zoneID": "use1-az4"}]
     asked[2] = named | {"status": {"subnets": subnets}}
     assert "1 to launch" in run("-f", "-", stdin=json.dumps({"kind": "List", "items": asked})).stdout

@@ -91,7 +91,7 @@ def test_claim_launches_cheapest_type_that_satisfies_it(tmp_path: Path, devices:
     [
         (
             request(f"{ATTRIBUTES}.uuid == 'GPU-1'"),
-            "selects devices by uuid: Joinery cannot predict that for a new node",
+            "selects devices by uuid: Joinery cannot predict that value for a new node",
         ),
         (request(f"{ATTRIBUTES}.driverVersion.major() >= 580"), "selects devices by driverVersion"),
         (request(f"{ATTRIBUTES}.?driverVersion.orValue(semver('1.0.0')).major() < 500"), "by driverVersion"),

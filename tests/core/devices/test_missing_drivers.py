@@ -38,8 +38,10 @@ def labelled(name: str = "default", *families: str, **spec: Any) -> Json:
 def test_pool_without_label_required_by_driver_launches_nothing_and_names_label(tmp_path: Path) -> None:
     answer = plan(tmp_path, nvidia_driver(), *WANTED)
     assert bought(answer) == []
-    assert "default/dra-driver-nvidia-gpu-kubelet-plugin would not run on its nodes" in refusals(answer)
-    assert f"needs {GPU_PRESENT}=true; set that in spec.template.metadata.labels" in refusals(answer)
+    assert "default/dra-driver-nvidia-gpu-kubelet-plugin would not run on the NodePool's nodes" in refusals(answer)
+    assert f"needs {GPU_PRESENT}=true; set that label in the NodePool's spec.template.metadata.labels" in refusals(
+        answer
+    )
     assert bought(plan(tmp_path, labelled(), nvidia_driver(), *WANTED)) == ["g4dn.xlarge"]
 
 
@@ -52,7 +54,7 @@ def test_the_driver_must_tolerate_taints_but_not_startup_taints(tmp_path: Path) 
     tolerant["spec"]["tolerations"] = [{"operator": "Exists"}]
     wanted = (WANTED[0], tolerant)
     answer = plan(tmp_path, labelled(taints=[TAINT]), nvidia_driver(), *wanted)
-    assert "does not tolerate its taint gpu:NoSchedule" in refusals(answer)
+    assert "does not tolerate the NodePool's taint gpu:NoSchedule" in refusals(answer)
     driver = nvidia_driver(tolerations=[{"key": "gpu", "operator": "Exists"}])
     assert bought(plan(tmp_path, labelled(taints=[TAINT]), driver, *wanted)) == ["g4dn.xlarge"]
     assert bought(plan(tmp_path, labelled(startupTaints=[TAINT]), nvidia_driver(), *wanted)) == ["g4dn.xlarge"]

@@ -208,7 +208,8 @@ def test_conflict_between_pod_and_pool_is_reported_with_the_pools_requirement() 
     )
     assert why(pod(node_selector={names.INSTANCE_TYPE: "arm"}), amd) == (
         "3 types → 2 allowed by the NodePool → 0 with node.kubernetes.io/instance-type=arm; no type has both this "
-        "label and the NodePool's kubernetes.io/arch=amd64; remove it from the pod, or relax the NodePool"
+        "label and the NodePool's kubernetes.io/arch=amd64; "
+        "remove this requirement from the pod, or relax the NodePool's requirements"
     )
     assert why(pod(requests=Resources(1000, GIB, 1, 0, ((GPU, 1),))), requiring((names.ZONE, "In", (ZONE_A,)))) == (
         "3 types → 2 allowed by the NodePool → 0 with nvidia.com/gpu ≥ 1 free for pods; types with the NodePool's "

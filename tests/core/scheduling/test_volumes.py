@@ -112,7 +112,7 @@ def test_pod_with_missing_pvc_is_unschedulable() -> None:
                 "volume_claims": (unbound("data", "local"),),
                 "storage_classes": (late("local", provisioner="kubernetes.io/no-provisioner"),),
             },
-            "which has no provisioner, and no free one is suitable; a new node would not help",
+            "which has no provisioner, and no unbound PersistentVolume is suitable; a new node would not help",
         ),
     ],
 )
@@ -202,7 +202,7 @@ def test_unlike_karpenter_pvc_without_provisioner_gets_the_zone_of_a_matching_fr
     for other in others:
         plan = decide(world(volumes=(msgspec.structs.replace(there, **other),), **about))
         assert plan.launches == ()
-        assert "no free one is suitable" in why(plan)
+        assert "no unbound PersistentVolume is suitable" in why(plan)
 
 
 def test_unlike_karpenter_free_pv_serves_only_one_pvc_and_must_match_its_selector() -> None:

@@ -126,14 +126,15 @@ class _CpuCheck:
         offered_cpus = sum(self._sustained_milli(self.targets[name]) for name in target_names) / 1000
         demand = f"use {used_cpus:.1f} vCPUs now" if measured_milli else f"request {used_cpus:.1f} vCPUs"
         advice = _cause_and_advice(target_names & self.t2_workers, self._launch_by_node)
-        return f"pods that {demand} would share {round(offered_cpus, 1):g}, {advice}"
+        return f"pods that {demand} would share {round(offered_cpus, 1):g} vCPUs, {advice}"
 
 
 def _cause_and_advice(t2_nodes: Collection[NodeName], launch_by_node: Mapping[NodeName, Launch]) -> str:
     """Return the end of the message about a CPU shortage."""
     if not t2_nodes:
         return (
-            "which leaves too little for a busy hour; give them CPU requests, so that Joinery launches enough capacity"
+            "which leaves too little for a busy hour; give the pods CPU requests, so that Joinery launches enough "
+            "capacity"
         )
     # Requests would not help, because a T2 node offers all its CPUs to kube-scheduler.
     pools = sorted({launch_by_node[name].draft.pool for name in t2_nodes if name in launch_by_node})
@@ -141,7 +142,7 @@ def _cause_and_advice(t2_nodes: Collection[NodeName], launch_by_node: Mapping[No
         advice = f"let NodePool {', '.join(pools)} launch T3 instead"
     else:
         advice = f"replace {', '.join(sorted(t2_nodes))} too, through a NodePool that launches T3"
-    return f"because a T2 instance gives only its baseline once its CPU credits are spent; {advice}"
+    return f"because a T2 instance is throttled to its baseline once its CPU credits are spent; {advice}"
 
 
 def _pods_by_targets(

@@ -81,7 +81,9 @@ def _warnings_for(
         nodes_to_cordon = [node.name for node in nodes if _can_take_any(cluster, node, fitting_pods)]
         cordon = f"first run: `kubectl cordon {shell_quote(*nodes_to_cordon)}`"
         pod_names = _name_pods(fitting_pods)
-        yield f"{pod_names} may run on {description}; to prevent that, which may lower the saving, {cordon}"
+        yield (
+            f"{pod_names} may run on {description}; to prevent that, possibly at the cost of a lower saving, {cordon}"
+        )
 
 
 def _fits_on_any(cluster: ClusterState, pod: Pod, nodes: Sequence[Node]) -> bool:

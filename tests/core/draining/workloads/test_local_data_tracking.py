@@ -102,9 +102,12 @@ def test_on_demand_preference_is_not_named_as_an_unschedulable_reason():
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ({"claims": ("rows",)}, f"its volume ties it to node {HOME}, where other pods use its capacity; delete one"),
+        (
+            {"claims": ("rows",)},
+            f"its volume ties it to node {HOME}, where other pods use up the capacity; delete a pod",
+        ),
         ({"node_selector": {names.HOSTNAME: HOME}}, "give this pod a higher PriorityClass"),
-        ({"claims": ("rows",), "cpu": "3"}, "too small for it; lower its requests"),
+        ({"claims": ("rows",), "cpu": "3"}, "too small for the pod; lower the pod's requests"),
     ],
 )
 def test_pod_that_does_not_fit_on_its_only_possible_node_gets_advice(fields, words):

@@ -55,7 +55,7 @@ FOUR_T2 = dict.fromkeys("abcd", "t2.large")
 def test_remaining_t2_counts_its_baseline_cpu_and_the_advice_is_to_replace_it_too():
     seen = cluster(FOUR_T2)
     clause = lack(seen, "bcd", 150)
-    assert clause.startswith("pods that use 1.2 vCPUs now would share 0.6, because a T2 instance")
+    assert clause.startswith("pods that use 1.2 vCPUs now would share 0.6 vCPUs, because a T2 instance")
     assert clause.endswith("replace a too, through a NodePool that launches T3")
     assert not lack(seen, "abcd", 150)
 
@@ -74,7 +74,7 @@ def test_requests_stand_in_for_the_use_on_a_t2_that_is_not_measured():
 
 
 def test_pods_that_burst_on_t2_get_no_fewer_cpus_than_they_use():
-    assert "give them CPU requests" in lack(cluster(dict.fromkeys("ab", "t2.large")), "ab", 800)
+    assert "give the pods CPU requests" in lack(cluster(dict.fromkeys("ab", "t2.large")), "ab", 800)
 
 
 def test_spot_worker_that_may_get_pods_is_named_with_the_pod_most_at_risk():
@@ -124,4 +124,4 @@ def test_a_t2_control_plane_that_only_coredns_tolerates_is_not_blamed():
     dns = pod("a-dns", node="b", owner_kind="ReplicaSet", tolerations=(Toleration(names.CONTROL_PLANE, "Exists"),))
     seen = replace(seen, pods=(dns, *seen.pods))
     assert not forecast_replacement(seen, ["b"]).drawbacks
-    assert lack(seen, "b", 600).endswith("give them CPU requests, so that Joinery launches enough capacity")
+    assert lack(seen, "b", 600).endswith("give the pods CPU requests, so that Joinery launches enough capacity")
