@@ -104,7 +104,9 @@ class ReplacementPlanner(msgspec.Struct, frozen=True):
             narrowed = self._with_affordable_fallbacks(to_remove, outcome)
             if narrowed is not None:
                 return narrowed
-            message = "with CPU credits, too few instance types or zones would be cheaper"
+            message = (
+                "too few instance types or zones would be cheaper once the cost of T instances' CPU credits is included"
+            )
 
         # The scheduler goes by list prices, so T instances would hide every other saving. Try again without them.
         # Barring the pods rules out new T instances, and ``excluded_or_t_nodes`` rules out the existing ones.

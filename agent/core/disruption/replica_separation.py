@@ -303,7 +303,10 @@ def describe_backoff(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     owner_uid = replicas.youngest.owner_uid
     attempt = backoffs.find_active(snapshot, BackoffKind.SEPARATION, owner_uid)
     if attempt is not None and not _is_being_released(cluster, replicas):
-        return f"its last attempt did not separate them, and the next is due at {attempt.until:%Y-%m-%d %H:%M} UTC"
+        return (
+            "the last attempt to move a replica to another node failed, and the next is due at "
+            f"{attempt.until:%Y-%m-%d %H:%M} UTC"
+        )
     failure = backoffs.find_active(snapshot, BackoffKind.SECOND_NODE, owner_uid)
     return failure.reason.message if failure is not None else ""
 

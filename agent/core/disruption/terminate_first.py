@@ -273,7 +273,7 @@ def _why_drain_would_hang(plan: DisruptionPlanBuilder, candidate: Candidate, met
 def _reword_blocker(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod, message: str) -> None:
     """Replace the message that the method has recorded for the blocked node, and add what the user can do."""
     if why_replacement_needs_slot(candidate.claim, candidate.pool):
-        advice = "allow one more node, in limits.nodes or in the reservation"
+        advice = "allow one more node, in the NodePool's limits.nodes or in the EC2 capacity reservation"
     else:
         advice = "raise that setting"  # maxNodes or maxPricePerHour, which the message names
     for index, entry in enumerate(plan.blocked):

@@ -101,7 +101,10 @@ def _remove_taint(node: Node) -> _TaintChange | None:
     if has_job_node_taint(node):
         return _TaintChange(_REMOVE_TAINT, Reason("StatusChanged", f"node {node.name} accepts new pods again"))
     if finishing_reason(node):
-        reason = Reason("DisruptionBlocked", f"node {node.name} is not removed for now, and accepts new pods again")
+        reason = Reason(
+            "DisruptionBlocked",
+            f"the planned removal of node {node.name} is postponed or canceled, so the node accepts new pods again",
+        )
         return _TaintChange(_REMOVE_TAINT, reason)
     return None
 
@@ -249,7 +252,7 @@ def _waiting_entry(candidate: Candidate, reason: ReasonCode, deadline_entry: Blo
     if deadline_entry is not None:
         until = deadline_entry.until
         deadline_name = policy_of(deadline_entry.reason).deadline_name
-        message += f"; {deadline_name} lets its drain begin at {until:%Y-%m-%d %H:%M} UTC"
+        message += f"; because of {deadline_name}, the drain can begin anyway at {until:%Y-%m-%d %H:%M} UTC"
     return BlockedNode(
         candidate.node.name, reason, f"Pod {candidate.pods_to_wait_for[0].key}", message, until, BlockerKind.WORK
     )

@@ -74,7 +74,10 @@ def blocked_by_unready_replacement(cluster: ClusterState, candidate: Candidate) 
         return None
     for pod in candidate.pods:
         if is_serving_replica(cluster, pod) and replicas_of(cluster, pod.owner_uid).size == 1:
-            message = f"pod {pod.key} has no second replica, and the replacement pod {unready_pod.key} is not ready"
+            message = (
+                f"pod {pod.key} has no second replica, and new nodes might be broken, because the replacement "
+                f"pod {unready_pod.key} is not ready"
+            )
             return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.REPLICAS)
     return None
 
@@ -200,7 +203,7 @@ def blocked_by_load_balancer_reach(cluster: ClusterState, candidate: Candidate) 
             if may_get_replacement or (has_replica and is_only_reached_replica):
                 message = (
                     f"replicas of pod {pod.key} can run on node {node.name}, where they get no requests, because that "
-                    f"node {explanation}; change that, or keep them off it with a node affinity"
+                    f"node {explanation}; change that, or keep the replicas off that node with a node affinity"
                 )
                 return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.NO_TARGET_NODE)
     return None

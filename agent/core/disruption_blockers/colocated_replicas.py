@@ -51,7 +51,10 @@ _MESSAGE_BY_CAUSE: Final = {
     DowntimeCause.OPTED_OUT: f'they are annotated {names.HAND_OVER}: "false"',
     DowntimeCause.VOLUME: "they use a volume or a device",
     DowntimeCause.RECREATE: "their Deployment's strategy allows no extra pod",
-    DowntimeCause.AFFINITY: "their placement depends on other pods",
+    DowntimeCause.AFFINITY: (
+        "their pod affinity, anti-affinity, topologySpreadConstraints or gang makes their placement depend on "
+        "other pods"
+    ),
     DowntimeCause.HASH_SELECTOR: f"a Service or a PodDisruptionBudget selects them by {names.POD_TEMPLATE_HASH}",
     DowntimeCause.UNREADY: "an earlier hand-over of one of them has failed",
     DowntimeCause.DO_NOT_DISRUPT: "an annotation such as do-not-disrupt protects one of them",

@@ -113,8 +113,8 @@ def blocked_by_pinned_pod(cluster: ClusterState, candidate: Candidate) -> Disrup
     if pod is None:
         return None
     message = (
-        f"pod {pod.key} may run only on this node, by the label {names.HOSTNAME}; remove that from its nodeSelector or "
-        "affinity, or add it to the setting nodePods if it only serves the node"
+        f"pod {pod.key} can run only on this node, which it selects by {names.HOSTNAME}; remove that label from its "
+        "nodeSelector or affinity, or, if the pod only serves the node, add the pod to the setting nodePods"
     )
     return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.DATA, cause=DowntimeCause.PINNED)
 

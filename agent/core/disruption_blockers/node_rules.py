@@ -94,9 +94,9 @@ def blocked_by_futile_repairs(cluster: ClusterState, candidate: Candidate) -> Di
         return None
     next_repair = format_time(repairs.until, cluster.snapshot.now)
     message = (
-        f"the {repairs.tries} nodes before it were replaced for the same problem, which did not help. Fix its cause or "
-        f"add the condition to repairIgnoredConditions; the next repair is after {next_repair}, an edit of the "
-        "NodePool or its EC2NodeClass, or `joinery resume`"
+        f"the {repairs.tries} nodes before it were replaced for the same problem, which did not help. Fix the cause or "
+        f"add the condition to the setting repairIgnoredConditions; the next repair is after {next_repair}, or after "
+        "you edit the NodePool or its EC2NodeClass, or run `joinery resume`"
     )
     return DisruptionBlocker(f"Node {candidate.node.name}", message, BlockerKind.BACKOFF, repairs.until)
 

@@ -148,8 +148,8 @@ def backoffs_for_failed_moves(cluster: ClusterState, evicted: Mapping[_OwnerUid,
         previous = backoffs.find_last(snapshot, BackoffKind.MOVE, pod.owner_uid)
         until = backoffs.end_after_failure(snapshot.now, BackoffKind.MOVE, previous)
         message = (
-            f"when such a pod was last moved, its replacement {pod.key} {cause}; "
-            f"consolidation does not move such pods before {until:%Y-%m-%d}, or `joinery resume`"
+            f"when a pod of the same workload was last moved, its replacement {pod.key} {cause}; "
+            f"consolidation does not move the workload's pods until {until:%Y-%m-%d}, or until you run `joinery resume`"
         )
         reason = Reason(BackoffKind.MOVE.code, message)
         new_backoffs[pod.owner_uid] = backoffs.after_failure(cluster, BackoffKind.MOVE, previous, reason)
@@ -193,8 +193,10 @@ def backoffs_for_unused_replacements(cluster: ClusterState) -> Backoffs:
         else:
             until = backoffs.end_after_failure(snapshot.now, BackoffKind.MOVE, previous)
         message = (
-            f"when such a pod was last moved, kube-scheduler did not put its replacement {pod.key} on its new node; "
-            f"consolidation does not move such pods before {until:%Y-%m-%d %H:%M} UTC, or `joinery resume`"
+            f"when a pod of the same workload was last moved, kube-scheduler did not put its replacement {pod.key} "
+            "on the node launched for it; "
+            f"consolidation does not move the workload's pods until {until:%Y-%m-%d %H:%M} UTC, or until you run "
+            "`joinery resume`"
         )
         reason = Reason(BackoffKind.MOVE.code, message)
         backoff = backoffs.after_failure(cluster, BackoffKind.MOVE, previous, reason, claim=unused_claim.name)

@@ -34,7 +34,13 @@ def evict_stateless_pods(cluster: ClusterState, claim: NodeClaim) -> tuple[Actio
     if not (is_stopped or has_failed_status_check) or cluster.snapshot.configmap.paused:
         return ()
 
-    reason = Reason("NodeKept", f"node {node.name} has failed and is not removed, but this pod does not depend on it")
+    reason = Reason(
+        "NodeKept",
+        (
+            f"node {node.name} has failed and is not removed, but this pod is stateless and does not need to wait "
+            "for the node"
+        ),
+    )
     actions: list[Action] = []
     for pod in cluster.pods_by_node.get(node.name, ()):
         if not _is_stateless_and_evictable(cluster, node, pod):

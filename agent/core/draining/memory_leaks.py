@@ -27,7 +27,9 @@ LEAK_BACKOFF: Final = BackoffKind.MEMORY_LEAK
 """A leak is stored as a back-off record, although it delays nothing. Its ``first_delay`` is the record's lifetime."""
 MIN_SHARE_OF_NODE: Final = 0.5
 """The share of its node that a victim must have used. A smaller one may only be the neighbor of a pod that grows."""
-LEAK_FIX: Final = "roll it back or set a memory limit; if its pods need that much, set their request as well"
+LEAK_FIX: Final = (
+    "roll the workload back or set a memory limit; if its pods need that much memory, set their memory request as well"
+)
 LIMIT_CODES: Final = frozenset({"LimitExceeded", "MaxNodes", "MaxPricePerHour"})
 """The codes of scheduling failures that end when the user raises a limit."""
 

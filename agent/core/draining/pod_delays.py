@@ -89,7 +89,7 @@ def _spared_pod_blocker(cluster: ClusterState, pod: Pod) -> DrainBlocker:
     ``DrainPlanner.by_node`` spares two kinds of pods. A third kind would need its own cause here.
     """
     if why_eviction_is_unsafe(cluster, pod):
-        cause = "its replacement must not write to their volume before it has stopped"
+        cause = "an eviction would let the old and the new pod write to the same volume at once"
     else:
         cause = "its database's primary is about to stop, and an evicted standby might miss the last writes"
     return DrainBlocker(f"pod {pod.key} keeps running, because {cause}")
@@ -99,9 +99,12 @@ def _returned_pod_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> Drai
     """Return the blocker for a pod that has arrived on the node in spite of the drain's taint and cordon."""
     message = f"pod {pod.key} was scheduled on the draining node"
     if tolerates_drain_taint(pod):
-        return DrainBlocker(f"{message}; limit its tolerations", overdue_at=drain.began_at + wait_timeout(cluster))
+        return DrainBlocker(
+            f"{message}; limit its tolerations, which match the drain's taint",
+            overdue_at=drain.began_at + wait_timeout(cluster),
+        )
     # Its template names the node, so waiting cannot help.
-    advice = "remove nodeName from its template, or list it in nodePods"
+    advice = "remove nodeName from its template, or list the pod in the setting nodePods"
     return DrainBlocker(f"{message}; {advice}", overdue_at=drain.began_at)
 
 
@@ -179,14 +182,16 @@ def _describe_pdb(cluster: ClusterState, pdb: PodDisruptionBudget, blocked_pods:
 
     if pdb.failure:
         outlook = (
-            f"it allows none until its controller can count its pods, which fails with {quote_output(pdb.failure)}"
+            f"Kubernetes cannot count the budget's pods, so the budget allows no evictions: {quote_output(pdb.failure)}"
         )
     elif not pdb.blocks:
-        outlook = "it can be evicted once more replicas are Ready"
+        outlook = "the eviction can proceed when more replicas are Ready"
     elif belongs_to_operator(cluster, pdb):
-        outlook = "it never allows an eviction, and only its operator can change that"
+        outlook = "this budget never allows an eviction, and only the operator that manages it can change that"
     else:
-        outlook = f"it never allows an eviction (`kubectl edit pdb -n {shell_quote(namespace)} {shell_quote(name)}`)"
+        outlook = (
+            f"this budget never allows an eviction (`kubectl edit pdb -n {shell_quote(namespace)} {shell_quote(name)}`)"
+        )
 
     first_pod, *other_pods = blocked_pods
     subject = f"PodDisruptionBudget {namespace}/{name} ({rule}, {ready_count} Ready)"

@@ -93,7 +93,7 @@ def test_status_names_a_limit_and_an_attempt_that_has_failed():
     attempted = after_one_decision(cluster(home(has_move_taint=True), other()))
     assert notes(attempted) == []
     (note,) = notes(cluster(configmap=attempted.configmap, now=NOW + MINUTE))
-    assert "its last attempt did not separate them" in note
+    assert "the last attempt to move a replica to another node failed" in note
 
 
 @pytest.mark.parametrize(

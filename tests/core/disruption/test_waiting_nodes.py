@@ -180,7 +180,7 @@ def test_a_node_whose_work_may_last_until_its_maintenance_takes_no_new_pods(days
     plan = working_before_maintenance(days_left, days_run)
     assert [one.reason.code for one in plan.actions if isinstance(one, a.SetFinishing)] == ["Maintenance"]
     [blocked] = plan.blocked
-    assert "it accepts no new pods; EC2's deadline lets its drain begin at" in blocked.message
+    assert "it accepts no new pods; because of EC2's deadline, the drain can begin anyway at" in blocked.message
 
 
 def test_data_blocks_drain_after_pool_deletion_but_not_after_nodeclaim_deletion():
@@ -281,7 +281,7 @@ def test_expiration_does_not_hide_warning_that_maintenance_will_kill_a_job():
     plan = decide(world(own(1, runner(), annotations=start, expire_after_seconds=age - 60)))
     assert [notice.reason.code for notice in plan.notices if notice.warning] == ["NodeKept"]
     [blocked] = plan.blocked
-    assert "EC2's deadline lets its drain begin at" in blocked.message
+    assert "because of EC2's deadline, the drain can begin anyway at" in blocked.message
 
 
 @pytest.mark.parametrize("lost", [None, names.TAG_CLUSTER, names.TAG_CLUSTER_UID, names.TAG_MANAGED])

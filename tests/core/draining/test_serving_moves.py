@@ -604,13 +604,13 @@ def test_single_replica_is_handed_over_only_if_the_setting_is_on():
 
 BY_HASH = (*WEB, Requirement(names.POD_TEMPLATE_HASH, "DoesNotExist"))
 NOT_HANDED_OVER = {
-    "its strategy allows no second pod": {"workloads": workloads(1, may_surge=False)},
+    "its strategy (Recreate, or a maxSurge of 0) allows no second pod": {"workloads": workloads(1, may_surge=False)},
     "claims a volume": {"pod": web("a", claims=("data",))},
     "a network volume": {"pod": web("a", writes_to_network_volume=True)},
-    "depends on other pods": {"pod": web("a", anti_affinity=(PodAffinityTerm(names.ZONE, WEB),))},
-    "on other pods": {"pod": web("a", spread=(TopologySpread(names.ZONE, 1, WEB),))},
+    "could keep a second pod from starting": {"pod": web("a", anti_affinity=(PodAffinityTerm(names.ZONE, WEB),))},
+    "topologySpreadConstraints": {"pod": web("a", spread=(TopologySpread(names.ZONE, 1, WEB),))},
     "is annotated": {"pod": annotated(web("a"), **{names.HAND_OVER: "false"})},
-    "may not patch pods": {"may_patch_pods": False},
+    "lacks the RBAC permission to patch pods": {"may_patch_pods": False},
     "by pod-template-hash": {"services": (replace(SERVICE, selector=BY_HASH),)},
 }
 
@@ -642,7 +642,7 @@ def test_explain_names_the_hand_over_setting_only_where_it_is_missing():
 @pytest.mark.parametrize(
     ("fields", "said"),
     [
-        ({}, "pod default/a serves until its replacement does"),
+        ({}, "pod default/a keeps serving until its replacement gets requests"),
         ({"instances": None}, "pod default/a has been handed over"),
     ],
     ids=["daemon", "no daemon"],
@@ -657,7 +657,7 @@ def test_status_names_a_handed_over_pod_once(fields, said):
 def test_handed_over_pod_runs_until_its_replacement_pod_gets_traffic():
     waiting = single(released(), web("b", NEW, ready=None, created=0), seconds=100)
     assert done(waiting) == []
-    assert "waits: pod default/a serves until its replacement does" in told(waiting)
+    assert "waits: pod default/a keeps serving until its replacement gets requests" in told(waiting)
     assert evicted(single(released(), web("b", NEW, ready=100), seconds=114)) == []
     assert evicted(single(released(), web("b", NEW, ready=100), seconds=115, settings=DecisionSettings())) == ["a"]
 
@@ -794,7 +794,7 @@ def test_drain_evicts_local_traffic_pods_then_deregisters_then_evicts_daemonsets
 def test_node_is_not_deregistered_until_load_balancers_have_found_its_replacement():
     claims = (annotated(going(OLD), **{names.REPLACED_BY: '["workers-3"]'}), running(NEW, since=0))
     assert done(balanced(claims=claims, seconds=179)) == []
-    assert "until they detect its replacement" in told(balanced(claims=claims, seconds=179))
+    assert "until they start to use the nodes that take over" in told(balanced(claims=claims, seconds=179))
     assert kinds_of(balanced(claims=claims, seconds=180)) == [a.CordonNode]
 
 

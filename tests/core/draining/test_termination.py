@@ -298,7 +298,7 @@ def test_pdb_with_a_controller_error_reports_the_error_instead_of_missing_replic
     failed = budget(max_unavailable=PodCount(1), failure="jobs.batch does not implement the scale subresource")
     sentence = told(after(60, pod("web-1", node=ID, ready=True), pdbs=(failed,)))
     assert failed.failure in sentence
-    assert "once more replicas" not in sentence
+    assert "more replicas" not in sentence
 
 
 def test_notice_names_the_pdb_that_blocks_a_drain_and_until_when() -> None:
@@ -307,15 +307,17 @@ def test_notice_names_the_pdb_that_blocks_a_drain_and_until_when() -> None:
     assert told(world(held, pdbs=(full,))) == "", "an evicted pod that starts elsewhere makes room"
     assert told(after(60, held, pdbs=(full,))) == (
         f"node {ID} waits: PodDisruptionBudget default/web (minAvailable 1, 1 Ready) prevents the eviction of pod "
-        "default/web-1; it can be evicted once more replicas are Ready; to delete the pod now: `kubectl delete pod "
-        "-n default web-1` (this destroys the data in the pod's memory and emptyDirs)"
+        "default/web-1; the eviction can proceed when more replicas are Ready; to delete the pod now: "
+        "`kubectl delete pod -n default web-1` (this destroys the data in the pod's memory and emptyDirs)"
     )
     assert [[n.warning for n in decide(after(s, held, pdbs=(full,))).notices] for s in (599, 600)] == [[False], [True]]
     never = budget(max_unavailable=PodCount(0), blocks=True)
     found = told(world(held, pdbs=(never,), claims=(until(600),)))
     assert "maxUnavailable 0, 1 Ready" in found
-    assert "it never allows an eviction" in found
-    assert found.endswith("remaining pods are deleted starting at 2026-11-25 12:09:30 UTC, regardless of budgets")
+    assert "this budget never allows an eviction" in found
+    assert found.endswith(
+        "remaining pods are deleted starting at 2026-11-25 12:09:30 UTC, regardless of PodDisruptionBudgets"
+    )
 
 
 def test_notice_names_a_pod_that_is_slow_to_terminate() -> None:

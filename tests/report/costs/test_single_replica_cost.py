@@ -42,8 +42,8 @@ def test_waste_is_what_a_smaller_node_would_save_and_the_fixes_are_listed() -> N
     assert format_paragraph(find_single_replica_cost(cluster([single()]))) == [
         "Pods block consolidation of 1 node costing $152 a month; about $114 is wasted on average.",
         (
-            "  default/db (single): it has one replica, and only a Deployment can start the replacement pod first, "
-            "so only the last resort below unblocks its node"
+            "  default/db (single): it has one replica, and Joinery can start the new pod before evicting the old one "
+            "only for a Deployment, so only the last resort below unblocks its node"
         ),
         (
             "As a last resort, accept that consolidation interrupts all the NodePool's single replicas, "
@@ -183,7 +183,7 @@ def test_a_large_node_is_waste_only_if_a_smaller_type_suits_its_pods(selector, i
 
 def test_worker_pod_is_advised_to_raise_its_grace_period_only_if_it_is_too_short() -> None:
     [worker] = assess_workloads(replace(oversized(termination_grace_seconds=3600), services=()))
-    assert worker.on_consolidation.advice.startswith("if a task can outlast its terminationGracePeriodSeconds")
+    assert worker.on_consolidation.advice.startswith("if a task can outlast the pod's terminationGracePeriodSeconds")
 
 
 @pytest.mark.parametrize("kind", ["StatefulSet", "ReplicaSet"])

@@ -18,7 +18,7 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Pod, PodDisruptionBudget
 
-MAINTENANCE_WINDOW_ADVICE: Final = "choose the time of its restart with a maintenance window"
+MAINTENANCE_WINDOW_ADVICE: Final = "to choose when it restarts, give its NodePool a maintenance window"
 """The advice for a workload whose downtime cannot be avoided."""
 
 
@@ -56,7 +56,11 @@ class DowntimeCause(Enum):
         "its annotation allows a hand-over, but the setting handOver is off",
         SuggestedEdit.ENABLE_HAND_OVER,
     )
-    NO_PERMISSION = "no-right", "the daemon may not patch pods, which handOver needs", SuggestedEdit.GRANT_POD_PATCH
+    NO_PERMISSION = (
+        "no-right",
+        "the daemon lacks the RBAC permission to patch pods, which the setting handOver needs",
+        SuggestedEdit.GRANT_POD_PATCH,
+    )
 
     # Data that would be lost with the pod
     EMPTY_DIR = "emptyDir", "it has an emptyDir that looks like data", SuggestedEdit.MARK_DISPOSABLE
@@ -70,9 +74,13 @@ class DowntimeCause(Enum):
     NO_SERVICE = (
         "no-service",
         "it has one replica and no Service with users, so it is simply evicted",
-        "if a task can outlast its terminationGracePeriodSeconds, raise that",
+        "if a task can outlast the pod's terminationGracePeriodSeconds, raise that value",
     )
-    RECREATE = "recreate", "it has one replica, and its strategy allows no second pod", MAINTENANCE_WINDOW_ADVICE
+    RECREATE = (
+        "recreate",
+        "it has one replica, and its strategy (Recreate, or a maxSurge of 0) allows no second pod",
+        MAINTENANCE_WINDOW_ADVICE,
+    )
     VOLUME = (
         "volume",
         "it has one replica, which claims a volume or a device, or writes to a network volume",
@@ -80,7 +88,7 @@ class DowntimeCause(Enum):
     )
     NOT_A_DEPLOYMENT = (
         "single",
-        "it has one replica, and only a Deployment can start the replacement pod first",
+        "it has one replica, and Joinery can start the new pod before evicting the old one only for a Deployment",
         MAINTENANCE_WINDOW_ADVICE,
     )
     OPTED_OUT = (
@@ -88,16 +96,30 @@ class DowntimeCause(Enum):
         f'it has one replica, which is annotated {names.HAND_OVER}: "false"',
         MAINTENANCE_WINDOW_ADVICE,
     )
-    AFFINITY = "affinity", "it has one replica, whose placement depends on other pods", SuggestedEdit.RELAX_AFFINITY
+    AFFINITY = (
+        "affinity",
+        (
+            "it has one replica, and pod affinity, anti-affinity, topologySpreadConstraints or a gang could keep a "
+            "second pod from starting"
+        ),
+        SuggestedEdit.RELAX_AFFINITY,
+    )
     HASH_SELECTOR = (
         "selector",
         f"a Service or a PodDisruptionBudget selects its only pod by {names.POD_TEMPLATE_HASH}",
         SuggestedEdit.CHANGE_SELECTOR,
     )
-    UNREADY = "unready", "its only pod is not ready, or a hand-over of it has failed", ""
+    UNREADY = (
+        "unready",
+        "its only pod is not ready, or an earlier hand-over (starting the new pod first) has failed",
+        "",
+    )
     ONLY_SERVING_REPLICA = (
         "primary",
-        "a Service has only one of its pods, and is down while that pod is rescheduled",
+        (
+            "a Service sends requests to only one of the workload's pods, so the Service is down while that pod is "
+            "rescheduled"
+        ),
         MAINTENANCE_WINDOW_ADVICE,
     )
 
@@ -108,46 +130,75 @@ class DowntimeCause(Enum):
         "its operator's PodDisruptionBudget allows no eviction",
         SuggestedEdit.ADD_DATABASE_INSTANCE,
     )
-    SWITCHOVER = "switchover", "its operator is asked for a switchover, and the node is not removed without one", ""
+    SWITCHOVER = (
+        "switchover",
+        "its node can be removed only after its operator has switched the primary to another pod",
+        "",
+    )
     SEVERAL_PDBS = "two-budgets", "it has several PodDisruptionBudgets", SuggestedEdit.USE_ONE_PDB
 
     # A pod that is bound to its node, or cannot be evicted safely by itself
     NODE_DISK = "node-disk", "its data is on its node's disk", SuggestedEdit.NETWORK_VOLUME
-    LOCAL_VOLUME = "local-volume", "its disposable volume is lost with its node, and its PVC must then be deleted", ""
-    PINNED = "pinned", "it may run only on one node", SuggestedEdit.UNPIN
+    LOCAL_VOLUME = (
+        "local-volume",
+        "its local volume is marked as disposable and is lost with the node, after which the PVC must be deleted",
+        "",
+    )
+    PINNED = "pinned", "its nodeSelector or node affinity allows only one node", SuggestedEdit.UNPIN
     OVERLAP = (
         "overlap",
-        "its strategy is Recreate, but an eviction would run it twice on a shared volume",
+        (
+            "its strategy is Recreate, but after an eviction the old and the new pod would briefly write to the same "
+            "volume"
+        ),
         SuggestedEdit.MAY_OVERLAP,
     )
     NO_CONTROLLER = "bare-pod", "no controller would recreate it", SuggestedEdit.ADD_CONTROLLER
     DO_NOT_DISRUPT = "annotation", "an annotation such as do-not-disrupt protects it", ""
-    TIED = "tied", "a shared volume, an affinity or their tolerations allow its pods to be evicted only together", ""
-    GANG = "gang", "its pods are a gang, which restarts as a whole", ""
-
-    # Settings of the NodePool or the daemon
-    DEADLINE = "deadline", "its NodePool's terminationGracePeriod ends its protection", ""
-    EXPENDABLE = "expendable", "no node is launched or kept for it, and it may not run again", ""
-    HAND_OVER_SECONDS_ZERO = (
-        "all-at-once",
-        "the setting handOverSeconds is 0, so its pods are evicted without a wait",
+    TIED = (
+        "tied",
+        "its pods can only be evicted all at once, because of a shared volume, a pod affinity or their tolerations",
         "",
     )
-    FORBIDDEN_BY_POOL = "pool", "its NodePool does not remove nodes in use for this reason", ""
+    GANG = "gang", "its pods are a gang (scheduled all or nothing), so evicting one restarts them all", ""
+
+    # Settings of the NodePool or the daemon
+    DEADLINE = "deadline", "it is protected from eviction only until the NodePool's terminationGracePeriod runs out", ""
+    EXPENDABLE = (
+        "expendable",
+        (
+            "its pod has a priority below the setting expendablePodsPriorityCutoff, has no controller, or is a "
+            "one-off pod that cannot start, so Joinery provides no node for the pod, which might not run again "
+            "after an eviction"
+        ),
+        "",
+    )
+    HAND_OVER_SECONDS_ZERO = (
+        "all-at-once",
+        "the setting handOverSeconds is 0, so its pods are evicted without waiting for their replacements",
+        "",
+    )
+    FORBIDDEN_BY_POOL = "pool", "its NodePool's settings rule out this kind of disruption for nodes that run pods", ""
 
     # Pods that run to completion
-    RUNS_ONCE = "runs-once", "nothing would run it again, so its node waits for it", ""
+    RUNS_ONCE = "runs-once", "an evicted pod would not be rerun, so the node is kept until the pod finishes", ""
     RETRIED = (
         "retries",
-        "its Job runs it again; consolidation waits for it after ten minutes, unless the Job ignores evictions",
+        (
+            "its Job reruns an evicted pod; consolidation lets a pod finish once it has run for ten minutes, unless "
+            "the Job's podFailurePolicy ignores evictions"
+        ),
         f'if it must not start over, annotate its pod template {names.DO_NOT_DISRUPT}: "true"',
     )
 
     # Workloads that have no downtime at present
     YOUNG_POD = (
         "new-pod",
-        "after a day it blocks node removal, since it may have state in its memory",
-        f'{SuggestedEdit.ALLOW_HAND_OVER}; if it does, "false" stops consolidation from moving it',
+        (
+            "it prevents consolidation of its node once the pod is a day old, because the pod might then have state in "
+            "memory"
+        ),
+        f'{SuggestedEdit.ALLOW_HAND_OVER}; if it does keep data, the value "false" stops consolidation from moving it',
     )
     REPLACEMENT_STARTS_FIRST = "", "its new pod is ready before the old one stops", ""
     OTHER_REPLICAS_SERVE = "", "its other replicas serve meanwhile", ""

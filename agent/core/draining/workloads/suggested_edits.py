@@ -26,7 +26,9 @@ class SuggestedEdit(StrEnum):
     SECOND_REPLICA = "if it keeps no state, run two replicas"
     ENABLE_HAND_OVER = "set handOver: true (from Kubernetes 1.30 on), run joinery install and restart the daemon"
     GRANT_POD_PATCH = "let the daemon patch pods (from Kubernetes 1.30 on) by running joinery install"
-    RELAX_AFFINITY = "turn its pod affinity and zone rules into preferences, if it can do without them"
+    RELAX_AFFINITY = (
+        "if they are not essential, turn its pod affinity, anti-affinity and topologySpreadConstraints into preferences"
+    )
     CHANGE_SELECTOR = f"select it by other labels than {names.POD_TEMPLATE_HASH}"
 
     # To save its data, or to accept a loss of data or downtime
@@ -43,7 +45,7 @@ class SuggestedEdit(StrEnum):
     )
 
     # To make a pod evictable at all
-    UNPIN = f"unless it has data on its node, do not select {names.HOSTNAME}"
+    UNPIN = f"unless it has data on its node, remove {names.HOSTNAME} from its nodeSelector or node affinity"
     MAY_OVERLAP = (
         f'if it may run twice and be down for a while, annotate its pod template {names.SAFE_TO_EVICT}: "true"'
     )

@@ -94,7 +94,10 @@ def test_node_is_not_removed_if_pdb_forbids_its_replicas_being_down_until_pool_o
 
     assert going(plan_for(1)) == {}
     assert [one.message for one in plan_for(1).blocked if one.reason == "Closed"] == [
-        f"PodDisruptionBudget {guard().key} does not allow 2 pods to be down until the NodePool's shutdown ends"
+        (
+            f"PodDisruptionBudget {guard().key} does not allow 2 pods to be down "
+            "for the whole of the NodePool's scheduled shutdown"
+        )
     ]
     assert going(plan_for(2)) == {"workers-1": "Closed"}
     assert going(plan_for(1, termination_grace_seconds=600)) == {"workers-1": "Closed"}
