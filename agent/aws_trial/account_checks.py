@@ -95,7 +95,7 @@ def _choose_instance_type(session: AwsSession) -> tuple[str, str]:
     except Gone:  # AWS has no plan on record for the account
         return _DEFAULT_TYPE, "none, as in accounts that are older than the Free plan"
     except AwsError as error:
-        return _DEFAULT_TYPE, f"not known; the trial fails if it is the Free plan ({describe(error)})"
+        return _DEFAULT_TYPE, f"not known; the trial fails if the account is on the AWS Free plan ({describe(error)})"
     if plan == "FREE":
         return _FREE_PLAN_TYPE, f"Free, which does not allow {_DEFAULT_TYPE}"
     return _DEFAULT_TYPE, "Paid"

@@ -80,11 +80,11 @@ def require_lasting_keys() -> None:
     minutes_left = (min(expiry_times) - datetime.now(UTC)) // timedelta(minutes=1)
     if minutes_left < _MIN_KEY_LIFETIME_MINUTES:
         raise TrialError(
-            f"your AWS keys have {max(minutes_left, 0)} min left, "
-            f"and the trial needs {_MIN_KEY_LIFETIME_MINUTES} to be sure that it can "
-            "clean up. Nothing was created. If you have exported them, use the login itself: "
-            "`unset AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN AWS_CREDENTIAL_EXPIRATION`. "
-            "A role with MFA needs a duration_seconds of at least 3600."
+            f"your AWS keys have {max(minutes_left, 0)} min left, and the trial needs {_MIN_KEY_LIFETIME_MINUTES} min "
+            "to be sure that it can clean up. Nothing was created. If you exported the keys from an AWS login, unset "
+            "them so that the trial uses the login itself: "
+            "`unset AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN AWS_CREDENTIAL_EXPIRATION`. A role "
+            "with MFA needs a duration_seconds of at least 3600."
         )
 
 

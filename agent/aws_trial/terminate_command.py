@@ -53,9 +53,8 @@ def _require_no_control_plane(session: AwsSession, cluster: str, cluster_descrip
         return
     delete_pools = kubectl("delete", "nodepools.karpenter.sh", "--all", destroys="the NodePools")
     raise TrialError(
-        f"{cluster_description} still has a control plane, which would launch new nodes. "
-        f"To remove them, run on {running_ids[0]}: {delete_pools}, and then: "
-        f"{delete_node_command('nodes', '-l', names.NODEPOOL)}"
+        f"{cluster_description} still has a control plane, which would launch new nodes. To remove Joinery's nodes, "
+        f"run on {running_ids[0]}: {delete_pools}, and then: {delete_node_command('nodes', '-l', names.NODEPOOL)}"
     )
 
 
@@ -73,7 +72,10 @@ def _confirm_and_terminate(session: AwsSession, tags: dict[str, str], cluster_de
         click.echo(f"Joinery's instances of {cluster_description}, with the cluster UID {uid}:")
         for instance in find_instances():
             click.echo(f"  {instance.id}  {instance.state}  {instance.vpc}  {instance.tags.get(names.TAG_NAME, '')}")
-        click.echo("Answer no if the cluster still exists. A stopped or hand-made control plane is not detected.")
+        click.echo(
+            "Answer no if the cluster still exists. This command cannot detect a control plane that is stopped or "
+            "was set up by hand."
+        )
         if click.confirm(
             "Terminate them without a drain, and lose the data on all disks that Joinery has not retained?"
         ):

@@ -84,5 +84,5 @@ def _cluster_uid(kubeconfig: str, description: str) -> str:
             return uid_of_cluster(api)
     except KubeError as error:
         raise DaemonUnreachable(
-            f"the daemon may belong to a different cluster than {description}, which cannot be queried"
+            f"the daemon may belong to a different cluster than {description}, whose API server cannot be queried"
         ) from error

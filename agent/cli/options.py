@@ -36,7 +36,7 @@ record_option = click.option(
     "--record",
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="The record file to read.  [default: the daemon's]",
+    help="The history file to read.  [default: the one that the daemon writes]",
 )
 
 

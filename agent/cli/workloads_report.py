@@ -64,7 +64,8 @@ _ASSUMED_EBS_NOTE: Final = (
     "a volume whose StorageClass is not in the files is assumed to be EBS; a local one would block node removal"
 )
 _HELM_OUTPUT_HINT: Final = (
-    "if this is Helm's output, use helm template, and keep its warnings out: no --dry-run, no 2>&1"
+    "if this is Helm's output, use helm template instead of --dry-run, and omit 2>&1, which mixes warnings into the "
+    "YAML"
 )
 
 
@@ -174,7 +175,7 @@ def _read_cluster(
     notes = [assumed_settings_note] if assumed_settings_note else []
     if forbidden_kinds:
         kinds = ", ".join(forbidden_kinds)
-        notes.append(f"you cannot list {kinds}, so local volumes and NodePool rules may be missing")
+        notes.append(f"you cannot list {kinds}, so this report might overlook local volumes and NodePool rules")
     return snapshot, idle_workloads, [*notes, *memory_notes]
 
 
@@ -198,7 +199,7 @@ def _with_memory_use(
     if usage.note and snapshot.pods:
         notes.append(usage.brief if is_brief and usage.brief else usage.note)
     if usage.pods and not configmap.peak_memory:
-        notes.append("pod memory usage was sampled only once, just now, so run this at peak load")
+        notes.append("pod memory usage was sampled only once, just now, so run this command at peak load")
     return replace(snapshot, used_memory=usage.pods, configmap=configmap), notes
 
 

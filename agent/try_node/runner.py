@@ -391,7 +391,9 @@ class NodeTrial:
             if has_leader and not is_overdue:
                 return None
             if pod := self._find_other_workloads_pod():
-                return self._still_running(f"pod {pod} tolerates its taint and runs there; the daemon drains it first")
+                return self._still_running(
+                    f"pod {pod} tolerates the test node's taint and runs there; the daemon drains the node first"
+                )
             for instance in running:
                 self._ec2.terminate(instance.id)
             return self._terminated(f", by this command{claim_note}", running[0].id)
@@ -446,8 +448,8 @@ class NodeTrial:
             subject = f"an instance named {self._draft.name}"
             method = "in the EC2 console"
         advice = (
-            f"make sure that it is terminated. A running daemon keeps trying, and lists it: `joinery nodes`; "
-            f"or terminate it {method}"
+            "make sure that the instance is terminated. A running daemon keeps trying to terminate it, and lists it "
+            f"here: `joinery nodes`; or terminate it {method}"
         )
         message = f"{subject} may still be running: {cause}"
         return CleanupResult(message, StepFailure(message, advice))

@@ -68,22 +68,21 @@ _JOIN_ADVICE: Final = (
 )
 _AMI_ADVICE: Final = "check that the EC2NodeClass's amiFamily matches its image"
 _SIGNATURE_ADVICE: Final = (
-    "renew the key in your image or script, or set packageKey in the settings; Debian 13 rejects the "
-    "signatures of old Kubernetes versions, which debian@12 accepts"
+    "renew the package repository's signing key in your image or script, or set packageKey in the settings; Debian "
+    "13 rejects the signatures of old Kubernetes versions, which debian@12 accepts"
 )
 _ADVICE_BY_PHASE: Final = {
-    "identity": "check metadataOptions of the EC2NodeClass: the script needs the metadata service",
+    "identity": "check spec.metadataOptions of the EC2NodeClass: the boot script needs the instance metadata service",
     "source": _INTERNET_ADVICE,
     "packages": _INTERNET_ADVICE,
     "ecr": _INTERNET_ADVICE,
-    "disks": "check instanceStorePolicy of the EC2NodeClass",
+    "disks": "check spec.instanceStorePolicy of the EC2NodeClass",
     "token": (
-        "check that the nodes' role may read the token (docs/operate/security.md, The node) "
-        "and the subnet reaches SSM; "
-        "to see whether one is published: `joinery token verify`"
+        "check that the nodes' IAM role is allowed to read the bootstrap token (docs/operate/security.md, The node) "
+        "and that the subnet reaches SSM; to see whether a token is published: `joinery token verify`"
     ),
     "certificate": f"{_JOIN_ADVICE}; nodes must also reach SSM",
-    "user-script": "fix spec.userData of the EC2NodeClass; the console above has the end of its output",
+    "user-script": "fix spec.userData of the EC2NodeClass; the console output above shows that script's last lines",
     "join": _JOIN_ADVICE,
     "joined": "check that the node's name follows the nodeName setting, and look at the Events of the nodes",
 }
@@ -239,7 +238,10 @@ def success_message(step: str, state: ObservedState) -> str:
     if step == "peer" and not targets.peer:
         return "not tested: the cluster has no other node"
     if step == "pull" and not targets.image:
-        return "not tested: no pod has an image for this node that needs no secret; specify one with --pull"
+        return (
+            "not tested: no pod has an image that this node could pull without imagePullSecrets; specify one with "
+            "--pull"
+        )
     messages = {
         "request": f"EC2 has launched {state.instance_id} from {claim.image_id if claim is not None else ''}",
         "boot": "the instance has started",
@@ -250,7 +252,7 @@ def success_message(step: str, state: ObservedState) -> str:
         "daemonsets": f"{pluralize(len(targets.daemonsets), 'DaemonSet')} ready on it{taint_note}",
         "service": "the pod reaches the API server at the address of its Service",
         "dns": "the pod finds the API server by name, and reaches it",
-        "peer": f"the pod communicates with one on node {targets.peer}, {subnet_note}",
+        "peer": f"the pod communicates with a pod on node {targets.peer}, {subnet_note}",
         "pull": f"the node pulls {targets.image}",
     }
     return messages[step]
@@ -277,7 +279,9 @@ def explain_failure(step: str, state: ObservedState) -> StepFailure:
     if step == "ready":
         return _explain_node_not_ready(state)
     if state.pod_gone:
-        advice = "try again; if you did not delete it, look for a controller that removes pods from Joinery's namespace"
+        advice = (
+            "try again; if you did not delete the pod, look for a controller that removes pods from Joinery's namespace"
+        )
         return StepFailure("the pod was deleted before the test had ended", advice)
     if step == "pod" or state.pod_error:
         return _explain_pod_not_started(state)
@@ -343,7 +347,9 @@ def _explain_not_joined(state: ObservedState) -> StepFailure:
             f"{subject} has not joined; its console cannot be read: {state.console_error}", _CHECK_ADVICE
         )
     if console_may_lag:
-        shown = f"its console only up to phase {progress.phase}" if progress.phase else "no output of its script yet"
+        shown = (
+            f"its console only up to phase {progress.phase}" if progress.phase else "no output of its boot script yet"
+        )
         advice = (
             "wait a few minutes for EC2 to post the console, then read it: "
             f"`joinery logs {shell_quote(state.instance_id)}`"
@@ -358,7 +364,9 @@ def _explain_node_not_ready(state: ObservedState) -> StepFailure:
     claim = state.claim
     assert claim is not None
     taints = ", ".join(f"{taint.key}:{taint.effect}" for taint in (*claim.taints, *claim.startup_taints))
-    daemonset_hint = f"it must tolerate the node's taints: {taints}; to find it: `kubectl get daemonsets -A`"
+    daemonset_hint = (
+        f"that DaemonSet must tolerate the node's taints: {taints}; to list DaemonSets: `kubectl get daemonsets -A`"
+    )
 
     conditions = state.node.get("status", {}).get("conditions") or ()
     ready: Manifest = next((condition for condition in conditions if condition["type"] == "Ready"), {})
@@ -369,13 +377,15 @@ def _explain_node_not_ready(state: ObservedState) -> StepFailure:
     permanent_taint_keys = {taint.key for taint in claim.taints}
     for taint in state.node["spec"].get("taints") or ():
         if taint["key"] not in permanent_taint_keys:
-            advice = f"check the DaemonSet that removes it; {daemonset_hint}"
+            advice = f"check the DaemonSet that removes this taint; {daemonset_hint}"
             return StepFailure(f"the node still has the taint {taint['key']}", advice)
 
     if _lacks_internal_ip(state):
-        cause = "the node has no address, so kubectl logs and exec cannot reach its pods"
+        cause = "the node has no InternalIP address, so kubectl logs and exec cannot reach its pods"
         return StepFailure(cause, "check that --node-ip in the image and in spec.userData is the instance's own IP")
-    return StepFailure("the node does not report all resources that its DaemonSets request", "check its device plugins")
+    return StepFailure(
+        "the node does not report all resources that its DaemonSets request", "check the node's device plugins"
+    )
 
 
 def _explain_pod_not_started(state: ObservedState) -> StepFailure:
@@ -404,7 +414,7 @@ def _explain_daemonset_not_ready(state: ObservedState) -> StepFailure:
     qualified_name, pod = unready[0] if unready else ("", {})
     cause = _kubelet_explanation(pod)
     if not cause:
-        cause = "its readiness probe does not succeed" if pod else "it has no pod there"
+        cause = "its readiness probe does not succeed" if pod else "it has no pod on the node"
     others = f", like {pluralize(len(unready) - 1, 'other')}" if len(unready) > 1 else ""
 
     namespace, _, name = qualified_name.partition("/")
@@ -435,22 +445,31 @@ def _explain_peer_failure(state: ObservedState) -> StepFailure:
     targets = state.targets or ProbeTargets()
     if not any(_is_running(status) for status in _container_statuses(state.peer_pod)):
         cause = _kubelet_explanation(state.peer_pod) or "the kubelet reports no reason"
-        advice = "the new node is not the cause; check that the other node has capacity for a pod and can pull --image"
+        advice = (
+            "the new node is not the cause; check that the other node has capacity for a pod and can pull the test "
+            "pod's image (--image)"
+        )
         return StepFailure(f"the pod on node {targets.peer} has not started: {cause}", advice)
 
     probe_error = _last_probe_error(state, container="peer")
     advice = "check that the security groups let the pod network's traffic pass between old and new nodes"
     if targets.is_peer_in_subnet:
-        advice = f"if the pod network has no tunnel within a subnet, set spec.sourceDestCheck: false; else {advice}"
+        advice = (
+            "if the pod network does not encapsulate traffic within a subnet, set spec.sourceDestCheck: false in the "
+            f"EC2NodeClass; otherwise {advice}"
+        )
     return StepFailure(f"a pod on node {targets.peer} does not reach the pod on the new node: {probe_error}", advice)
 
 
 def _explain_image_not_pulled(state: ObservedState) -> StepFailure:
     image = (state.targets or ProbeTargets()).image
     if is_ecr_image(image):
-        advice = "check spec.ecrCredentialProvider and the permissions of the nodes' role; see: `joinery check`"
+        advice = (
+            "check spec.ecrCredentialProvider of the EC2NodeClass and the ECR permissions of the nodes' IAM role; "
+            "see: `joinery check`"
+        )
     else:
-        advice = "check that nodes reach its registry, or specify another image with --pull"
+        advice = "check that nodes reach the image's registry, or specify another image with --pull"
     cause = _kubelet_explanation(state.pull_pod) or "the pull is taking too long"
     return StepFailure(f"the node has not pulled {image}: {cause}", advice)
 

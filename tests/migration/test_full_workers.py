@@ -175,7 +175,7 @@ def test_replace_is_rejected_if_another_worker_is_full_and_will_not_be_tainted(b
     code, said = beside_full.joinery("replace", "--dry-run", "barn")
     assert code == 1
     assert "node barn cannot be replaced" in said
-    assert f"no taint keeps them off full workers: {why}" in said
+    assert f"no taint keeps them off workers whose memory is full: {why}" in said
 
 
 def test_with_count_used_memory_off_memory_usage_counts_as_unknown_to_the_daemon(beside_full):

@@ -76,5 +76,7 @@ def test_memory_usage_that_fits_or_is_unreadable_only_causes_a_warning(server: A
 
     serve_kubelets(server, "5.24288e+08")
     fitting = replace(tmp_path, "--dry-run", "a")
-    assert "uses more memory than it requests, but the daemon does not know that" in " ".join(fitting.stderr.split())
+    assert "uses more memory than it requests, but the daemon does not know the actual usage" in " ".join(
+        fitting.stderr.split()
+    )
     assert (unread.exit_code, fitting.exit_code) == (0, 0)

@@ -35,7 +35,7 @@ def test_try_blames_the_token_and_not_the_approval_when_the_node_may_not_read_it
         "join", step_verdicts.ObservedState(LAUNCHED, console=f"{CERTIFICATE}{answer}\n{end}")
     )
     assert failure.cause.endswith(f"from Parameter Store, so it has not requested a certificate: {answer}")
-    assert failure.advice.startswith("check that the nodes' role may read the token")
+    assert failure.advice.startswith("check that the nodes' IAM role is allowed to read the bootstrap token")
 
 
 def test_try_does_not_blame_the_token_when_the_api_server_times_out() -> None:

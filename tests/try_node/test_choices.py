@@ -33,7 +33,7 @@ def test_a_node_without_an_address_is_not_ready() -> None:
     status = {"conditions": [{"type": "Ready", "status": "True"}], "addresses": []}
     seen = step_verdicts.ObservedState(started, node={"spec": {}, "status": status})
     assert step_verdicts.STEPS[step_verdicts.count_done_steps(seen)] == "ready"
-    assert step_verdicts.explain_failure("ready", seen).cause.startswith("the node has no address")
+    assert step_verdicts.explain_failure("ready", seen).cause.startswith("the node has no InternalIP address")
     status["addresses"] = [{"type": "InternalIP", "address": "10.0.0.5"}]
     assert step_verdicts.STEPS[step_verdicts.count_done_steps(seen)] == "pod"
 

@@ -112,9 +112,9 @@ def bake(
 def bump(classes: tuple[str, ...], dry_run: bool, settings: str, kubeconfig: str | None) -> None:
     """Pin the newest AMIs of the specified EC2NodeClasses (default: all).
 
-    New nodes use these AMIs from now on. Nodes with older AMIs drift, and Joinery replaces them within their NodePools'
-    disruption budgets. The command lists the workloads that would have downtime or that block replacement, and counts
-    the nodes that it does not update, such as fixed nodes.
+    New nodes use these AMIs from now on. Nodes with older AMIs are marked as drifted, and Joinery replaces them within
+    their NodePools' disruption budgets. The command lists the workloads that would have downtime or that block
+    replacement, and counts the nodes that it does not update, such as fixed nodes (those that Joinery did not launch).
     """
     try:
         loaded_settings = load_settings(settings, kubeconfig)
@@ -183,7 +183,7 @@ def _bump_class(api: KubeApi, image_finder: ImageFinder, node_class: ParsedNodeC
     if {image.id for image in newest_images} == {image.id for image in node_class.pinned}:
         # An ID always resolves to the same AMI, so a match says nothing about newer releases.
         if all(term.id for term in node_class.spec.ami_selector_terms):
-            click.echo(f"ec2nodeclass/{name}: skipped, because it selects its images by ID", err=True)
+            click.echo(f"ec2nodeclass/{name}: skipped, because its amiSelectorTerms select AMIs by ID", err=True)
             return _BumpResult.SKIPPED
         click.echo(f"ec2nodeclass/{name}: already has the newest images")
         return _BumpResult.UP_TO_DATE

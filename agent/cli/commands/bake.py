@@ -81,8 +81,8 @@ def bake(classes: tuple[str, ...], again: bool, no_wait: bool, settings: str, ku
     this command. The setting bakeImages must be true. Each bake runs a small on-demand instance for a few minutes, and
     then a test node. No node is replaced.
 
-    An automatic first bake waits until a node of the EC2NodeClass is ready, and automatic bakes leave the last 16 vCPUs
-    of a quota for pods. This command skips both conditions.
+    Unlike an automatic bake, this command does not wait for the EC2NodeClass's first ready node, and can use the last
+    16 vCPUs of an EC2 quota, which automatic bakes leave for pods.
 
     Exit codes: 0 the images are in use, 1 a bake failed, saved no time or could not start, 64 usage error.
     """
@@ -175,7 +175,7 @@ def _baked_condition(node_class: ParsedNodeClass) -> Condition:
     if BAKED_CONDITION in conditions:
         return conditions[BAKED_CONDITION]
     # The daemon sets no such condition while baking is turned off.
-    advice = "baking is disabled; set `bakeImages: true` in the daemon's settings and restart it"
+    advice = "baking is disabled; set `bakeImages: true` in the daemon's settings and restart the daemon"
     return Condition(BAKED_CONDITION, "False", "Disabled", advice)
 
 

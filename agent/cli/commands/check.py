@@ -188,4 +188,4 @@ def _skipped_notes(file: ParsedFile, result: CheckResult) -> list[ManifestNote]:
 def _skip_reason(document: YamlDocument) -> str:
     """Return why a document was skipped: a misspelled kind or API version, or a kind that Joinery does not check."""
     reason = explain_ignored_kind(document.kind, document.api_version)
-    return "this is not a kind that you write for Joinery" if reason == UNREAD_KIND_REASON else reason
+    return "this is not a kind of manifest that configures Joinery" if reason == UNREAD_KIND_REASON else reason

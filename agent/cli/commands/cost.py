@@ -36,7 +36,12 @@ from agent.report.costs.advice import STEPS, WORKLOADS
 @click.option(
     "--step", type=click.Choice(STEPS), help="Print the script for one savings step, for you to review and run."
 )
-@click.option("-v", "--verbose", is_flag=True, help="Show the cost by NodePool, and why each fixed node is kept.")
+@click.option(
+    "-v",
+    "--verbose",
+    is_flag=True,
+    help="Show the cost by NodePool, and why each fixed node (one that Joinery did not launch) is kept.",
+)
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
 def cost(
     *,
@@ -54,14 +59,14 @@ def cost(
     """Show cluster cost and safe savings, or with --since what increased the cost.
 
     Queries the daemon, or reads the cluster if no daemon responds. The command changes nothing, and works before
-    Joinery is installed. If the cluster has no NodePools, it assumes those that `joinery import node` would generate.
-    --since totals the costs that the daemon has recorded.
+    Joinery is installed. If the cluster has no NodePools, the command assumes the NodePools that `joinery import node`
+    would generate. --since totals the costs that the daemon has recorded.
 
     Savings take this account's Reserved Instances and Savings Plans into account. -v also shows how long pods have
     waited for nodes.
 
-    Exit codes: 0 success, 1 neither the daemon nor the cluster responds, the step saves nothing, or there is no record
-    of that period, 64 usage error.
+    Exit codes: 0 success, 1 neither the daemon nor the cluster responds, the --step saves nothing, or there is no
+    record of that period, 64 usage error.
     """
     if step is not None and (since is not None or output == "json"):
         raise click.UsageError("--step prints a script, and cannot be used with --since or -o json")

@@ -135,7 +135,8 @@ class ObjectArgument(click.ParamType[tuple[_Kind, str]]):
 @click.option(
     "--folder",
     type=click.Path(file_okay=False, path_type=Path),
-    help="The Git directory that lists the hosts with the daemon's history.  [default: joinery]",
+    help="The directory written by `joinery install`. The history is fetched from the hosts that it lists.  "
+    "[default: joinery]",
 )
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
 def explain(
@@ -330,7 +331,7 @@ def _explain_absence(absent: _Absent, history: RecordedHistory | None) -> _Expla
     # record knows that it runs.
     if absent.kind is _Kind.NODE and history is not None and history.has_running_builder(absent.name):
         state = "Builder"
-        message = f"instance {absent.name} is a builder, not a node"
+        message = f"instance {absent.name} is a builder (a temporary instance that bakes an AMI), not a node"
     document = {"apiVersion": API_VERSION, "kind": "Explanation", "state": state, "message": message}
     return _Explanation(f"{printable(message)}.\n", encode_indented_json(document))
 

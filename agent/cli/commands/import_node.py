@@ -24,7 +24,8 @@ Examples:
 @click.option(
     "--iam",
     type=click.Choice(["shell", "terraform"]),
-    help="Instead, print the IAM policies for the imported and existing EC2NodeClasses, as commands or Terraform.",
+    help="Instead of manifests, print the IAM policies that the imported and existing EC2NodeClasses need, as a "
+    "shell script or as Terraform.",
 )
 @click.option("--cluster", metavar="NAME", help="Value of the setting clusterName.  [default: from the settings]")
 @click.option("--region", metavar="REGION", help="AWS region.  [default: from the settings]")

@@ -149,8 +149,8 @@ def _report_earlier_join(connection: SshConnection, node_name: str, node_ready: 
     problem = "this cluster has no such node" if node_ready is None else "its node is not Ready"
     raise AlreadyJoined(
         f"{connection.address} has joined before (/etc/kubernetes/kubelet.conf exists), but {problem} ({node_name}); "
-        "to see why, on the host: `journalctl -u kubelet`. To undo that join and join again, use --reset; kubeadm "
-        "reset stops its pods"
+        "to see why, on the host: `journalctl -u kubelet`. To undo that join and join again, use --reset; this runs "
+        "kubeadm reset, which stops the host's pods"
     )
 
 

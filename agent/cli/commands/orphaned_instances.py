@@ -59,7 +59,7 @@ def adopt(settings: str, kubeconfig: str | None) -> None:
 
 
 @click.command(name="sweep")
-@click.option("--yes", is_flag=True, help="Terminate them, instead of only listing them.")
+@click.option("--yes", is_flag=True, help="Terminate the orphaned instances, instead of only listing them.")
 @settings_option
 @kubeconfig_option
 def sweep(yes: bool, settings: str, kubeconfig: str | None) -> None:

@@ -50,7 +50,8 @@ def _parse_share(_context: click.Context, _parameter: click.Parameter, text: str
     "--share",
     metavar="PERCENT",
     callback=_parse_share,
-    help="Print manifests that use this share, such as 50%, of the unused part of each commitment.",
+    help="Print manifests that use this share, such as 50%, of the unused part of each Reserved Instance and Savings "
+    "Plan.",
 )
 @click.option(
     "--pool", metavar="NODEPOOL", help="The NodePool to copy, from -f or the cluster.  [default: the only one]"
@@ -144,5 +145,12 @@ def _print_manifests(
     # The copies have the highest weight that is allowed, so they cannot outrank a pool that has it too.
     max_weight = nodepools_for_commitments.MAX_POOL_WEIGHT
     if pool.weight >= max_weight:
-        show_notes([f"lower the weight of NodePool {pool.name} below {max_weight}, so that these take priority"])
+        show_notes(
+            [
+                (
+                    f"lower spec.weight of NodePool {pool.name} below {max_weight}, so that the generated NodePools "
+                    "take priority"
+                )
+            ]
+        )
     click.echo("---\n".join(documents), nl=False)

@@ -56,8 +56,8 @@ from agent.report.records.jsonl_file import read_lines
 from agent.report.records.replay_comparison import BeforeAndAfter
 
 _BUNDLED_PRICES_NOTE: Final = (
-    "these are Joinery's bundled prices, with spot at its maximum, the on-demand price; for the daemon's prices, run "
-    "this on its host without -f"
+    "these are Joinery's bundled prices, in which spot instances cost as much as on-demand; for the daemon's prices, "
+    "run this command on the daemon's host without -f"
 )
 _DEFAULT_PERIOD: Final = timedelta(days=7)
 """How far back the waits and the headroom proposal look without --since."""
@@ -77,13 +77,18 @@ class _Comparison(NamedTuple):
 
 
 @click.command(name="report")
-@click.option("--since", type=Since(), metavar="TIME|DURATION", help="Omit everything before this time, such as 24h.")
+@click.option(
+    "--since",
+    type=Since(),
+    metavar="TIME|DURATION",
+    help="Start of the reported period, as a duration such as 24h or a time such as 2026-03-01T08:00:00Z.",
+)
 @settings_option
 @click.option(
     "--record",
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="The record file to read.  [default: from the settings]",
+    help="A record file that the daemon or `joinery run --dry-run` wrote.  [default: from the settings]",
 )
 @folder_option
 @click.option(
@@ -91,7 +96,8 @@ class _Comparison(NamedTuple):
     "edits",
     multiple=True,
     metavar="FILE",
-    help="Show what the period would have cost with these manifests. May be repeated; - is standard input.",
+    help="Show what the reported period would have cost with these manifests applied. May be repeated; - is standard "
+    "input.",
 )
 @click.option(
     "--without",
@@ -99,12 +105,13 @@ class _Comparison(NamedTuple):
     multiple=True,
     metavar="KIND/NAME",
     callback=parse_object_references,
-    help="Show what the period would have cost without this object, such as nodepool/spot. May be repeated.",
+    help="Show what the reported period would have cost without this object, such as nodepool/spot. May be repeated.",
 )
 @click.option(
     "--replace-fixed",
     is_flag=True,
-    help="Show what the period would have cost without the fixed workers.",
+    help="Show what the reported period (see --since) would have cost if Joinery's nodes had replaced the fixed "
+    "workers (worker nodes that Joinery did not launch).",
 )
 @click.option(
     "-f",
@@ -139,7 +146,8 @@ def report(
     With --with, --without or --replace-fixed, it shows what the same pods would have cost with other manifests. Every
     daemon records the data that this needs.
 
-    Without --since, it replays only as many recent days as it can in about 30 seconds, and shows which.
+    Without --since, the command replays only as many recent days as it can in about 30 seconds, and shows which days
+    those are.
 
     Exit codes: 0 success, 1 there is no record of that period, 64 usage error.
     """
@@ -245,7 +253,7 @@ def _print_wait_report(
         except ClusterUnreadable as error:
             if not recorded_sections:
                 raise
-            plan_options.show_notes([f"no headroom is proposed without the NodePools: {error.message}"])
+            plan_options.show_notes([f"no headroom is proposed, because the NodePools cannot be read: {error.message}"])
 
     if is_json:
         base = (

@@ -31,7 +31,11 @@ _SANDBOX_MODULES: Final = ("moto", "flask", "flask_cors")
 
 @click.command(name="sandbox")
 @click.option("--no-daemon", is_flag=True, help="Do not start the daemon; the output says how to start your own.")
-@click.option("--no-fixed-nodes", is_flag=True, help="Start with an empty cluster instead of eighteen fixed nodes.")
+@click.option(
+    "--no-fixed-nodes",
+    is_flag=True,
+    help="Start with an empty cluster instead of eighteen fixed nodes (nodes that Joinery did not launch).",
+)
 @click.option("--bare", is_flag=True, help="Practice a first setup: oversized workers, and no AWS permissions yet.")
 def sandbox(no_daemon: bool, no_fixed_nodes: bool, bare: bool) -> None:
     """Run a simulated cluster locally until Ctrl-C.

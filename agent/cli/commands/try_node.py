@@ -114,9 +114,16 @@ def _parse_timeouts(_context: click.Context, _parameter: click.Parameter, values
     help="Timeout for one step, such as ready=10m, or for every step. May be repeated.",
 )
 @click.option(
-    "--image", default=PROBE_IMAGE, metavar="IMAGE", help="A busybox image for the pod.  [default: Kubernetes' own]"
+    "--image",
+    default=PROBE_IMAGE,
+    metavar="IMAGE",
+    help="A busybox image for the test pod.  [default: Kubernetes' own]",
 )
-@click.option("--pull", metavar="IMAGE", help="An image that the node must pull.  [default: one that pods use]")
+@click.option(
+    "--pull",
+    metavar="IMAGE",
+    help="A container image to test pulling on the new node.  [default: one that your pods use]",
+)
 @settings_option
 @kubeconfig_option
 def try_(
@@ -281,7 +288,10 @@ def _report_node_software(api: KubeApi, settings: Settings, snapshot: Snapshot, 
         node_class = next(candidate for candidate in snapshot.classes if candidate.name == pool.node_class)
         remember_trial(api, settings.namespace, node_class, software)
     except KubeError as error:
-        _print_wrapped(f"Note: the comparison of its kernel and containerd with your workers' may be missing: {error}")
+        _print_wrapped(
+            "Note: the test node's kernel and containerd versions could not be compared with your workers' versions, "
+            f"or could not be recorded: {error}"
+        )
 
 
 def _print_failures(failures: Mapping[str, StepFailure], console: str) -> None:

@@ -70,7 +70,8 @@ def upgrade_nodes(pools: tuple[str, ...], dry_run: bool, settings: str, kubeconf
     """Replace nodes that joined before the control plane was upgraded, in the given NodePools (default: all).
 
     The nodes are marked as drifted. Joinery launches their replacements first, and stays within each NodePool's
-    disruption budgets. Fixed nodes and nodes of other NodePools are counted, but not replaced.
+    disruption budgets. Fixed nodes (those that Joinery did not launch) and nodes of other NodePools are counted, but
+    not replaced.
     """
     try:
         with KubeApi.from_kubeconfig(find_admin_kubeconfig(kubeconfig)) as api:
@@ -121,7 +122,7 @@ def _target_version(api: KubeApi) -> str:
     if not target_version:
         raise click.ClickException(f"the API server's version, {versions[0]}, cannot be read")
     if release_of(versions[-1]) != target_version:
-        message = f"the control plane runs {' and '.join(versions)}, and nodes join with the lowest"
+        message = f"the control plane runs {' and '.join(versions)}, and new nodes join with the lowest version"
         print_note(f"{message}; run this again once the whole control plane is upgraded")
     return target_version
 

@@ -41,8 +41,8 @@ def workloads(
     """Show how consolidation and drift affect each workload, and recommend changes.
 
     Consolidation reschedules pods onto cheaper nodes. Drift reschedules them onto new nodes, for example after you
-    change the AMI. Joinery never drains a fixed node by itself, so for a pod on a fixed node, the result applies after
-    the pod has moved to one of Joinery's nodes.
+    change the AMI. Joinery never drains a fixed node (one that it did not launch) unless you ask. For a pod on a fixed
+    node, the result applies only after the pod has moved to one of Joinery's nodes.
 
     The command lists the workloads that have data or would have downtime, and counts the others. -v shows all
     workloads, and -o wide shows them as a table. It only reads the cluster, and needs neither AWS access nor a Joinery

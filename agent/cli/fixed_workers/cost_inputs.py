@@ -222,7 +222,12 @@ def _try_read_autoscaled(api: KubeApi) -> frozenset[tuple[str, str, str]] | None
         return read_autoscaled(api)
     except KubeError as error:
         show_notes(
-            [f"no spread rule is proposed, because it could throttle an autoscaler, and those cannot be read: {error}"]
+            [
+                (
+                    "no topologySpreadConstraints are proposed, because they could limit an autoscaled workload, "
+                    f"and the HorizontalPodAutoscalers or KEDA ScaledObjects cannot be read: {error}"
+                )
+            ]
         )
         return None
 

@@ -194,7 +194,7 @@ def _memory_risk_cause_and_fix(
             "Or let the daemon taint full workers; see docs/workloads/memory.md. To see what is missing:",
             "joinery check",
         )
-        return f"no taint keeps them off full workers: {usage.why_untainted}", fix
+        return f"no taint keeps them off workers whose memory is full: {usage.why_untainted}", fix
 
     if has_metrics_api:
         fix = Instruction("Or wait a minute for the daemon's next reading. If that does not help:", "joinery check")

@@ -66,12 +66,15 @@ def _memory_request_warnings(snapshot: Snapshot, node_names: Collection[str], us
 
     without_request = [pod.key for pod in pods_without_memory_request(pods) if pod.key not in unknown_to_daemon]
     if without_request:
-        yield f"{describe_missing_requests(without_request)}, so new nodes are not sized for it; set requests first"
+        yield (
+            f"{describe_missing_requests(without_request)}, so new nodes are not sized for that memory use; set "
+            "memory requests first"
+        )
 
     advice = "set the requests that this command recommends: `joinery workloads`"
     with_unknown_excess = [pod.key for pod in pods if pod.key in unknown_to_daemon]
     if with_unknown_excess:
-        problem = f"{describe_low_requests(with_unknown_excess)}, but the daemon does not know that"
+        problem = f"{describe_low_requests(with_unknown_excess)}, but the daemon does not know the actual usage"
         yield f"{problem}; let metrics-server measure them, or {advice}"
 
     with_known_excess = [pod.key for pod in pods if pod.unrequested_memory_bytes and pod.key not in unknown_to_daemon]

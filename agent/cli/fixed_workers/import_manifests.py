@@ -45,8 +45,8 @@ from agent.preflight.unapplied_manifests import ClusterWithManifests, stored_man
 from agent.settings import Settings, SettingsError, parse
 
 _CREDENTIALS_ADVICE: Final = (
-    "This command needs your own AWS credentials, with permission to read EC2 and instance profiles; the daemon's role "
-    "is not enough. Set AWS_PROFILE, or run it on your own computer"
+    "This command needs your own AWS credentials, with permission to read EC2 and instance profiles; the daemon's "
+    "role is not enough. Set AWS_PROFILE, or run the command on your own computer"
 )
 _COMMENT_WIDTH: Final = 100
 _NO_WORKER: Final = "there is no worker from which to generate a new NodePool"
@@ -207,7 +207,8 @@ def print_import(node_names: Sequence[str], iam_format: str | None, settings: Se
         if not iam_format:
             click.echo(importer.render_manifests(), nl=False)
             importer.notes.append(
-                f"once it is applied, test a NodePool: `joinery try {shell_quote(importer.new_pool_names[0])}`"
+                "after you apply the manifests, test a NodePool: "
+                f"`joinery try {shell_quote(importer.new_pool_names[0])}`"
             )
             return
 

@@ -104,7 +104,9 @@ def _preview_from_aws(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> 
     live = None
     try:
         live = read_live_types(session)
-        show_notes(f"using Joinery's built-in prices for those that cannot be read: {cause}" for cause in live.faults)
+        show_notes(
+            f"using Joinery's built-in prices where AWS's prices cannot be read: {cause}" for cause in live.faults
+        )
     except AwsError as error:
         show_notes([f"using Joinery's built-in instance types and prices, because {short_reason(error)}"])
     instances = to_fixed_instances(workers, live)
@@ -145,7 +147,14 @@ def _build_preview(
         kubelet = read_kubelet_settings(api)
     except kube.Denied as error:
         kubelet = KubeletSettings()
-        show_notes([f"ignoring what the kubelets of new nodes would reserve: {error}"])
+        show_notes(
+            [
+                (
+                    "ignoring what the kubelets of new nodes would reserve, because the cluster's kubelet "
+                    f"configuration cannot be read: {error}"
+                )
+            ]
+        )
     uses_metrics = snapshot.settings.count_used_memory and has_metrics(api)
     imported = import_workers(
         workers, _PLACEHOLDER_INSTANCE_PROFILE, cluster_reserves=kubelet.reserves_memory, has_metrics=uses_metrics

@@ -77,7 +77,7 @@ def list_idle_workloads(api: KubeApi) -> list[IdleWorkload]:
     try:
         workloads.extend(read_idle_workloads(api))  # unlike list(), this keeps what was yielded before an error
     except KubeError as error:
-        show_notes([f"cannot check whether a workload without pods needs one of these nodes: {error}"])
+        show_notes([f"cannot check whether a workload that currently has no pods needs one of these nodes: {error}"])
     return workloads
 
 

@@ -59,8 +59,8 @@ def _delete_old_sourceignore(directory: GitDirectory, notes: list[str]) -> None:
         notes.append(f"{ignore_path} was deleted, because it turned off Flux's default exclusions; commit that too")
     elif f"/{SETTINGS_FILE}" in ignore_text.splitlines():
         notes.append(
-            f"{ignore_path} was edited, so it is not deleted; its line /{SETTINGS_FILE} is no longer needed, "
-            "and any pattern in it turns off Flux's default exclusions"
+            f"{ignore_path} was edited, so it is not deleted; its line /{SETTINGS_FILE} is no longer needed, and any "
+            "pattern in that file turns off Flux's default exclusions"
         )
 
 

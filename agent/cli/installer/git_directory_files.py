@@ -43,7 +43,8 @@ folder_option = click.option(
     "--folder",
     default=default_git_directory,
     type=click.Path(file_okay=False, path_type=Path),
-    help=f"The Git directory, which lists the hosts.  [default: {_DEFAULT_DIRECTORY}]",
+    help="The directory that `joinery install` writes for you to commit to Git. It lists the control plane hosts.  "
+    f"[default: {_DEFAULT_DIRECTORY}]",
 )
 
 

@@ -152,7 +152,10 @@ class GitDirectory:
             old_body, _, _ = old_text.rpartition(_CHECKSUM_PREFIX)
             was_edited = _with_checksum(old_body) != old_text
             if was_edited:
-                notes.append(f"{path} was edited, so it is not updated; to regenerate it, move it away")
+                notes.append(
+                    f"{path} was edited, so it is not updated; to regenerate the file, move it away and run "
+                    "this command again"
+                )
                 return
         self.write(name, _with_checksum(content + footer), description)
 

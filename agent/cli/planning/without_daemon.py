@@ -72,7 +72,9 @@ def _data_source_notes(daemon_error: str, loaded: LoadedSnapshot) -> list[str]:
     notes += loaded.notes
     if loaded.bundled_types is not None:
         bundled = load_bundled_catalog()
-        notes.append(f"prices are list prices of {bundled.region} of {bundled.date}, and spot is priced as on-demand")
+        notes.append(
+            f"prices are list prices of {bundled.region} as of {bundled.date}, and spot is priced as on-demand"
+        )
     return notes
 
 

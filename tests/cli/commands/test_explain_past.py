@@ -162,4 +162,4 @@ def test_entry_with_future_timestamp_is_not_a_gap_and_hides_no_events(explain, t
 def test_running_builder_known_only_from_record_is_not_reported_as_gone(explain, tmp_path):
     builder = replace(BOUGHT, node="i-9", instance="i-9", node_pool="(builders)", launched_for={})
     text = explain("i-9", record=record_of(tmp_path, HistoryLine(NOW, changes=(builder,))))
-    assert text.startswith("instance i-9 is a builder, not a node.\n")
+    assert text.startswith("instance i-9 is a builder (a temporary instance that bakes an AMI), not a node.\n")

@@ -162,4 +162,4 @@ def test_the_recorded_waits_are_shown_even_if_the_cluster_cannot_be_read(tmp_pat
     done = CliRunner().invoke(report, ["--settings", str(settings)], env={"KUBECONFIG": str(tmp_path / "none")})
     assert done.exit_code == 0, done.output
     assert "2 of 9 new pods waited for a node, 1m40s on average and 1m50s at most." in done.stdout
-    assert "no headroom is proposed without the NodePools" in done.stderr
+    assert "no headroom is proposed, because the NodePools cannot be read" in done.stderr

@@ -87,7 +87,7 @@ def name_wrong_hosts(cluster: Cluster, laptop: Laptop):
     assert "belongs to a different cluster" in refused(laptop, f"{install} ubuntu@staging")
     assert "is not a control plane node" in refused(laptop, f"{install} ubuntu@worker")
     staging.run("rm /etc/sudoers.d/ubuntu")
-    assert "may not use sudo without a password" in refused(laptop, f"{install} ubuntu@staging")
+    assert "cannot use sudo without a password" in refused(laptop, f"{install} ubuntu@staging")
     assert f"node {SECOND} is not included" in laptop.type(f"{install} --dry-run")
 
     for machine in (cluster.control_plane, staging):
