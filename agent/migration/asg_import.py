@@ -130,13 +130,13 @@ def import_group(
         manifests.append(class_manifest(variant_name, class_spec, target_groups))
         if class_spec != node_class.spec:
             notes.append(
-                f"new nodes reserve {SYSTEM_RESERVED_MEMORY} for the system; a pod that fills a node needs a larger "
-                "instance type"
+                f"new nodes reserve {SYSTEM_RESERVED_MEMORY} for the system; a pod that requests nearly all of an old "
+                "node's memory then needs a larger instance type"
             )
     if len(variants) > 1:
         notes.append(
-            f"the group uses {len(variants)} launch templates or images, and each became a NodePool; each may grow to "
-            "the size of the whole group"
+            f"the group uses {len(variants)} launch templates or images, and each became a NodePool; each NodePool "
+            "can grow to the size of the whole group"
         )
 
     if network_ids := _subnet_and_security_group_ids(manifests):
@@ -173,7 +173,10 @@ def _target_groups_to_join(
     if target_groups:
         caveat = ""
         if bound_target_groups is None:
-            caveat = "; remove from the annotation those that a TargetGroupBinding manages"
+            caveat = (
+                "; if a TargetGroupBinding manages one of these groups, remove that group from the annotation "
+                f"{names.TARGET_GROUPS}"
+            )
         notes.append(
             f"the EC2NodeClass registers its nodes in the load balancer's target groups ({', '.join(target_groups)}), "
             f"for which the daemon needs permissions{caveat}; to print the permissions after you apply the "
@@ -275,7 +278,10 @@ def _disruption_settings(group: Description, tags: Mapping[str, Description], no
     if suspended_processes(group) & {"ReplaceUnhealthy", "HealthCheck"}:
         # A list of budgets replaces the default one, so that has to be repeated.
         disruption["budgets"] = [{"nodes": "10%"}, {"nodes": "0", "reasons": ["Unhealthy"]}]
-        notes.append("the group does not replace unhealthy instances, so a disruption budget of 0 disables node repair")
+        notes.append(
+            "the group does not replace unhealthy instances, so the NodePool gets a disruption budget of 0 for the "
+            "reason Unhealthy, which disables node repair"
+        )
     return disruption
 
 
@@ -294,8 +300,8 @@ def _instance_type_requirements(
     ]
     if len(attribute_sets) > 1:
         notes.append(
-            "the group has several sets of attributes; the NodePool uses the first, so create a NodePool for each of "
-            "the others"
+            "the group has several sets of attributes (InstanceRequirements); the NodePool uses the first, so create "
+            "a NodePool for each of the others"
         )
 
     attributes = None
@@ -306,7 +312,10 @@ def _instance_type_requirements(
     if attributes:
         requirements, unsupported_attributes = requirements_from_attributes(attributes)
         if unsupported_attributes:
-            notes.append(f"these instance attributes have no matching label: {', '.join(unsupported_attributes)}")
+            notes.append(
+                "these instance attributes are not carried over, because NodePool requirements have no matching "
+                f"label: {', '.join(unsupported_attributes)}"
+            )
         return requirements + _architecture_requirements(node_class)
 
     if not instance_types and template.get("InstanceType"):
@@ -318,7 +327,7 @@ def _instance_type_requirements(
     type_architectures = architectures_of(instance_types)
     if node_class.architecture and type_architectures and node_class.architecture not in type_architectures:
         notes.append(
-            f"its instance types are {', '.join(sorted(type_architectures))}, but its image seems to be "
+            f"the group's instance types are {', '.join(sorted(type_architectures))}, but its AMI seems to be "
             f"{node_class.architecture}"
         )
     return [require(names.INSTANCE_TYPE, "In", *dict.fromkeys(instance_types))]
@@ -346,7 +355,10 @@ def _capacity_shares(group: Description, node_class: ImportedNodeClass, notes: l
 
     strategies = f"{distribution.get('OnDemandAllocationStrategy')} {distribution.get('SpotAllocationStrategy')}"
     if "prioritized" in strategies:  # also as part of capacity-optimized-prioritized
-        notes.append("the group prefers its instance types in their order; Joinery launches the cheapest that fits")
+        notes.append(
+            "the group prefers instance types in the order listed; Joinery ignores that order, and launches the "
+            "cheapest type that fits"
+        )
     base_size = int(distribution.get("OnDemandBaseCapacity") or 0)
     stated_percentage = distribution.get("OnDemandPercentageAboveBaseCapacity")
     on_demand_percentage = _ALL_ON_DEMAND_PERCENTAGE if stated_percentage is None else int(stated_percentage)
@@ -362,7 +374,9 @@ def _capacity_shares(group: Description, node_class: ImportedNodeClass, notes: l
         )
     if not base_size:
         return [_CapacityShare("", types_above_base, max_size)]
-    notes.append(f"the base of {base_size} on-demand instances has a NodePool of its own, which is filled first")
+    notes.append(
+        f"the group's on-demand base capacity ({base_size}) gets a NodePool of its own, which Joinery fills first"
+    )
     return [
         _CapacityShare("-on-demand", ("on-demand",), base_size, weight=10),
         _CapacityShare("", types_above_base, max_size - base_size),
@@ -383,7 +397,8 @@ def _limits(
     if min(weights) == max(weights):
         return {"nodes": int(share.size // weights[0])}
     notes.append(
-        "instance types have weights, which a NodePool does not support; its limit counts nodes of the greatest weight"
+        "the group's instance types have weights (WeightedCapacity), which a NodePool does not support; "
+        "spec.limits.nodes is calculated as if every node had the greatest weight"
     )
     return {"nodes": max(1, int(share.size // max(weights))) if share.size else 0}
 
@@ -411,7 +426,8 @@ def _consolidate_after(tags: Mapping[str, Description], notes: list[str]) -> str
     if re.fullmatch(r"([0-9]+[hms])+", duration):  # such as 1h30m
         return duration
     notes.append(
-        f"the scale-down unneeded time {unneeded_time!r} is not a valid duration; {_DEFAULT_UNNEEDED_TIME} is used"
+        f"Cluster Autoscaler's scale-down-unneeded-time {unneeded_time!r} is not a valid duration; consolidateAfter "
+        f"is set to {_DEFAULT_UNNEEDED_TIME}"
     )
     return _DEFAULT_UNNEEDED_TIME
 

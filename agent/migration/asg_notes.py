@@ -13,11 +13,13 @@ from agent.model.reasons import pluralize
 
 _ADVICE_BY_HOOK_TRANSITION: Final = {
     "autoscaling:EC2_INSTANCE_LAUNCHING": (
-        "does not run for new nodes. Do its work in userData, or in a DaemonSet that then removes a startup taint"
+        "does not run for new nodes, which are not in the Auto Scaling group. Move the hook's work to spec.userData, "
+        "or to a DaemonSet that removes a startup taint when the work is done"
     ),
     "autoscaling:EC2_INSTANCE_TERMINATING": (
-        "does not run for new nodes. If it drains them, Joinery does that itself; other work needs a preStop hook in a "
-        "DaemonSet, or an EventBridge rule on the instance's state"
+        "does not run for new nodes, which are not in the Auto Scaling group. Joinery drains nodes itself; move any "
+        "other work of the hook to a preStop hook in a DaemonSet, or to an EventBridge rule for EC2 instance state "
+        "changes"
     ),
 }
 _SUPPORTED_HEALTH_CHECKS: Final = frozenset({"EC2", "EBS"})
@@ -34,8 +36,9 @@ def behavior_notes(group: Description, descriptions: AwsDescriptions) -> Iterato
     if unsupported_balancers := [name for name in balancers if name not in target_group_arns(group)]:
         balancer_list = ", ".join(dict.fromkeys(unsupported_balancers))
         yield (
-            f"the group registers its instances with a load balancer ({balancer_list}) that new "
-            "nodes cannot join, so its traffic stops with the last old node. Before that, move to a target group"
+            f"the group registers its instances with a load balancer ({balancer_list}) that new nodes cannot join, so "
+            "that load balancer has no targets once the last old node is removed. Before that, move its traffic to a "
+            "target group"
         )
 
     health_checks = [check.strip() for check in str(group.get("HealthCheckType") or "").split(",")]
@@ -48,10 +51,10 @@ def behavior_notes(group: Description, descriptions: AwsDescriptions) -> Iterato
     if group.get("NewInstancesProtectedFromScaleIn") or "Terminate" in suspended_processes(group):
         yield (
             "the group does not terminate instances when it scales in; Joinery removes nodes that no pod needs. To "
-            "keep them, set consolidateAfter: Never"
+            "keep such nodes, set consolidateAfter: Never in the NodePool"
         )
     if "Launch" in suspended_processes(group):
-        yield "the group's process Launch is suspended, but the NodePool launches nodes once it is applied"
+        yield "the group's Launch process is suspended, but the NodePool can launch nodes as soon as you apply it"
     for field in _UNSUPPORTED_GROUP_FIELDS:
         if group.get(field):
             yield f"the group sets {field}, for which a NodePool has no field"
@@ -97,4 +100,7 @@ def _attachment_notes(group_name: str, descriptions: AwsDescriptions) -> Iterato
             "pods"
         )
     if subcommands := descriptions.missing_subcommands():
-        yield f"the group may have other attachments that were not read; see aws autoscaling {', '.join(subcommands)}"
+        yield (
+            "the group may have lifecycle hooks, scheduled actions or scaling policies that were not read; see aws "
+            f"autoscaling {', '.join(subcommands)}"
+        )

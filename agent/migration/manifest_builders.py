@@ -83,7 +83,10 @@ def pool_labels(tags: Mapping[str, Description], node_labels: Mapping[str, str],
         if key not in candidates:
             candidates[key] = tag_value
         elif candidates[key] != tag_value:
-            notes.append(f"the label {key} is {candidates[key]} as in userData, not {tag_value} as in the group's tag")
+            notes.append(
+                f"the label {key} is {candidates[key]} in userData, but {tag_value} in the group's tag; the NodePool "
+                "uses the value from userData"
+            )
 
     labels = {}
     for key, value in candidates.items():
@@ -115,13 +118,14 @@ def pool_taints(
         first = taints_by_key_and_effect.setdefault((key, taint["effect"]), taint)
         if first != taint:
             notes.append(
-                f"the taint {key} has the value {first.get('value', '')!r}, not also {taint.get('value', '')!r}"
+                f"the taint {key} has two values; the NodePool uses {first.get('value', '')!r}, not "
+                f"{taint.get('value', '')!r}"
             )
 
     if startup_keys := [key for key, _ in taints_by_key_and_effect if is_startup_taint(key)]:
         notes.append(
             f"startupTaints has {', '.join(startup_keys)}. A node accepts no pods until these taints are removed, so "
-            "delete any that nothing in your cluster removes"
+            "keep a taint in that list only if something in your cluster removes it"
         )
     return list(taints_by_key_and_effect.values())
 
@@ -134,7 +138,10 @@ def _taints_from_tags(tags: Mapping[str, Description], notes: list[str]) -> list
         value_and_effect = value if ":" in value else ":" + value
         taint = parse_taint(f"{key}={value_and_effect}")
         if taint is None:
-            notes.append(f"the tag for taint {key} has the value {value!r}, which is not value:Effect; add the taint")
+            notes.append(
+                f"the tag for taint {key} has the value {value!r}, which does not have the form value:Effect; add the "
+                "taint to the NodePool yourself"
+            )
         else:
             taints.append(taint)
     return taints

@@ -208,8 +208,8 @@ def _convert_user_data(template: Description, notes: list[str]) -> ImportedUserD
         imported = import_user_data(str(template.get("UserData") or ""))
     except InvalidUserData as error:
         notes.append(
-            f"{_without_excerpts(str(error))}. It is left out: add its labels and taints to the NodePool, and rewrite "
-            "whatever it does besides joining"
+            f"{_without_excerpts(str(error))}. The userData is left out: add its labels and taints to the NodePool, "
+            "and rewrite whatever it does besides joining"
         )
         return ImportedUserData("", KubeletOptions())
     notes += imported.notes
@@ -242,7 +242,10 @@ def _image_fields(
         parameter = image_id.removeprefix(_SSM_IMAGE_PREFIX)
         fields["amiSelectorTerms"] = [{"ssmParameter": parameter}]
         if not _AWS_PUBLIC_PARAMETER.match(parameter):
-            notes.append(f"Joinery's IAM policy only reads AWS's own images; grant it ssm:GetParameter on {parameter}")
+            notes.append(
+                "Joinery's IAM policy only reads AWS's own images; grant the daemon's role ssm:GetParameter on "
+                f"{parameter}"
+            )
     elif image_id:
         fields["amiSelectorTerms"] = [{"id": image_id}]
     else:
@@ -268,7 +271,10 @@ def _block_device_mappings(template: Description, image: Description | None, not
         if not ebs:
             is_instance_store = mapping.get("VirtualName") is not None
             if not is_instance_store:  # then it is a NoDevice entry
-                notes.append(f"the disk {device} of the image is disabled, which an EC2NodeClass cannot do")
+                notes.append(
+                    f"the launch template suppresses the AMI's disk {device} (NoDevice), which an EC2NodeClass cannot "
+                    "do"
+                )
             continue
 
         disk = _rename_fields(ebs, _EBS_FIELD_NAMES)
@@ -306,8 +312,8 @@ def _instance_profile(template: Description, notes: list[str]) -> str:
     name = str(profile.get("Name") or name_in_arn)
     if not name:
         notes.append(
-            f"the launch template has no instance profile; replace {_PROFILE_PLACEHOLDER} by one that may read the "
-            "join token (docs/operate/security.md, The node)"
+            f"the launch template has no instance profile; replace {_PROFILE_PLACEHOLDER} with a profile whose role "
+            "is allowed to read the join token (docs/operate/security.md, The node)"
         )
         return _PROFILE_PLACEHOLDER
     notes.append(
@@ -348,7 +354,9 @@ def _metadata_fields(options: Description, notes: list[str]) -> dict[str, Any]:
 def _placement_fields(placement: Description, notes: list[str]) -> dict[str, Any]:
     for field in ("HostId", "HostResourceGroupArn"):
         if placement.get(field):
-            notes.append(f"the placement {field} {placement[field]} is not carried over; Joinery does not use any")
+            notes.append(
+                f"the placement {field} {placement[field]} is not carried over; Joinery does not use Dedicated Hosts"
+            )
     if placement.get("Tenancy") == "host":
         notes.append(
             "instances run on Dedicated Hosts, which Joinery cannot use: new nodes share their hardware with other "
@@ -366,7 +374,10 @@ def _placement_fields(placement: Description, notes: list[str]) -> dict[str, Any
 
 def _cpu_fields(template: Description, notes: list[str]) -> dict[str, Any]:
     if (template.get("CreditSpecification") or {}).get("CpuCredits") == "standard":
-        notes.append("burstable instances get the account's default for CPU credits instead of standard")
+        notes.append(
+            "the launch template's CpuCredits: standard is not carried over, so burstable instances get the "
+            "account's default credit mode"
+        )
     cpu_options = template.get("CpuOptions") or {}
     if cpu_options.get("AmdSevSnp") == "enabled":
         notes.append("AMD SEV-SNP is not carried over; the memory of new nodes is not encrypted with it")
@@ -442,12 +453,14 @@ def _tags(template: Description, group_tags: Mapping[str, str], notes: list[str]
             notes.append(f"the tag {key} is reserved for Joinery")
             continue
         if key not in instance_tags:
-            notes.append(f"the tag {key}, which only volumes had, is on instances too")
+            notes.append(
+                f"the tag {key}, which only volumes had, is now set on instances too, because spec.tags applies to both"
+            )
 
     if cluster_tag_keys := sorted(key for key in all_tags if key.startswith("kubernetes.io/cluster")):
         notes.append(
-            f"the tag {cluster_tag_keys[0]} is not in the EC2NodeClass; new nodes get it as long as the control plane "
-            "or another node that Joinery did not launch has it"
+            f"the tag {cluster_tag_keys[0]} is left out of the EC2NodeClass; Joinery copies the tag to new nodes as "
+            "long as the control plane or another node that Joinery did not launch has it"
         )
     return class_tags
 
@@ -497,8 +510,8 @@ def reservation_selector_terms(specification: Description, notes: list[str]) -> 
     )
     if has_resource_group:
         notes.append(
-            "capacity reservations are chosen by a resource group; name them in "
-            "capacityReservationSelectorTerms, by id or tags"
+            "capacity reservations are selected by a resource group, which is not carried over; name the "
+            "reservations in capacityReservationSelectorTerms, by id or tags"
         )
 
     terms = [{"id": reservation_id} for reservation_id in reservation_ids if reservation_id]

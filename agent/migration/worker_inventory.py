@@ -228,7 +228,7 @@ def _import_problem(
     if names.NODEPOOL in labels:
         return f"node {name} was launched by Joinery, for NodePool {labels[names.NODEPOOL]}"
     if name not in summaries:
-        return f"no instance in {region} runs with the provider ID or address of node {name}"
+        return f"no running instance in {region} has the provider ID or address of node {name}"
     return ""
 
 

@@ -101,7 +101,7 @@ def read_address_uses(api: KubeApi, snapshot: Snapshot, node_names: Collection[s
             )
             uses.servers[node_name] = (
                 f"{message}, so a server such as a database may run directly on the instance; to allow the loss of "
-                f"all its data: {command}"
+                f"all data on the instance: {command}"
             )
     return uses
 

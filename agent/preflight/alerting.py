@@ -43,9 +43,11 @@ def check_notification_urls(context: CheckContext) -> Iterator[Finding]:
         fix = f"set webhookUrl to a webhook of your chat, {where_to_set}"
         yield Finding(CHECK, "warn", message, fix, FindingSummary(f"{consequence}; set webhookUrl"))
     elif _HEARTBEAT not in configured_settings:
-        message = "problems are posted to webhookUrl, but nobody is notified if the host fails or loses its network"
-        fix = f"set heartbeatUrl to a monitor that expects requests, {where_to_set}"
-        summary = FindingSummary("nobody is notified if the host fails; set heartbeatUrl")
+        message = (
+            "problems are posted to webhookUrl, but nobody is notified if the daemon's host fails or loses its network"
+        )
+        fix = f"set heartbeatUrl to a monitor that alerts when requests stop, {where_to_set}"
+        summary = FindingSummary("nobody is notified if the daemon's host fails; set heartbeatUrl")
         yield Finding(CHECK, "warn", message, fix, summary)
     elif not urls:  # both are withheld
         yield Finding(CHECK, "ok", "webhookUrl and heartbeatUrl are set on the daemon's host")

@@ -101,7 +101,7 @@ def check_crds(context: CheckContext) -> Iterator[Finding]:
             continue  # ``check_rbac`` reports it
 
     if missing_kinds == ["ProvisioningRequest"]:
-        message = "the cluster has no ProvisioningRequest of autoscaling.x-k8s.io/v1, so Kueue cannot request nodes"
+        message = "the cluster has no ProvisioningRequest CRD (autoscaling.x-k8s.io/v1), so Kueue cannot request nodes"
         yield Finding("crds", "warn", message, _INSTALL_COMMAND)
     elif missing_kinds:
         yield Finding("crds", "fail", f"the cluster has no {', '.join(missing_kinds)}", _INSTALL_COMMAND)
@@ -140,7 +140,9 @@ def check_rbac(context: CheckContext) -> Iterator[Finding]:
     missing = [permission for permission, granted in zip(permissions, results, strict=True) if not granted]
     if missing:
         more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
-        yield Finding("rights", "fail", f"the daemon may not {missing[0].describe()}{more}", _INSTALL_COMMAND)
+        yield Finding(
+            "rights", "fail", f"the daemon lacks the RBAC permission to {missing[0].describe()}{more}", _INSTALL_COMMAND
+        )
     else:
         yield Finding("rights", "ok", f"the daemon has all {len(permissions)} permissions that it needs in the cluster")
 
@@ -159,13 +161,16 @@ def check_secrets_policy(context: CheckContext) -> Iterator[Finding]:
         message = f"this cluster has no ValidatingAdmissionPolicy, so {WITHOUT_POLICY}"
         yield Finding("secrets", "warn", message, "upgrade Kubernetes to 1.30 or newer, then: `joinery install`")
     elif read_object(context.api, f"{bindings_path}/{SECRETS_POLICY}") is None:
-        message = f"the policy {SECRETS_POLICY} is not installed, so {WITHOUT_POLICY}"
+        message = f"ValidatingAdmissionPolicy {SECRETS_POLICY} or its binding is not installed, so {WITHOUT_POLICY}"
         yield Finding("secrets", "warn", message, _INSTALL_COMMAND)
     elif read_object(context.api, f"{bindings_path}/{POD_POLICY}") is None:
-        message = f"the policy {POD_POLICY} is not installed, so the daemon can change the labels of any pod"
+        message = (
+            f"ValidatingAdmissionPolicy {POD_POLICY} or its binding is not installed, so with the setting handOver "
+            "on, the daemon can change the labels of any pod"
+        )
         yield Finding("secrets", "warn", message, _INSTALL_COMMAND)
     else:
-        message = f"the policy {SECRETS_POLICY} lets the daemon write no Secrets except bootstrap tokens"
+        message = f"ValidatingAdmissionPolicy {SECRETS_POLICY} lets the daemon write no Secrets except bootstrap tokens"
         yield Finding("secrets", "ok", message)
 
 
@@ -194,8 +199,8 @@ def check_credential(context: CheckContext) -> Iterator[Finding]:
     if seconds_left <= 0:
         yield Finding("credential", "fail", f"{token.sub}: expired", _RENEWAL_ADVICE)
     elif seconds_left < _TOKEN_WARNING_SECONDS:
-        message = f"{validity}; the daemon should have renewed it after half a day"
-        yield Finding("credential", "warn", message, "check its log")
+        message = f"{validity}; the daemon should have renewed this token after half a day"
+        yield Finding("credential", "warn", message, "check the daemon's log")
     else:
         yield Finding("credential", "ok", validity)
 
@@ -219,8 +224,13 @@ def check_other_autoscalers(context: CheckContext) -> Iterator[Finding]:
         message = f"Karpenter is running ({karpenter}); the daemon does not start while Karpenter runs"
         yield Finding("neighbours", "fail", message, "scale its Deployment to 0")
     if any(context.list_objects(api_paths.pods(), selector) for selector in _CLUSTER_AUTOSCALER_SELECTORS):
-        message = "Cluster Autoscaler is running; it launches nodes for the same pods"
-        yield Finding("neighbours", "warn", message, "separate its pods with taints, or scale it to 0")
+        message = "Cluster Autoscaler is running; it and Joinery can both launch nodes for the same pods"
+        yield Finding(
+            "neighbours",
+            "warn",
+            message,
+            "use taints to give each autoscaler its own pods, or scale Cluster Autoscaler to 0",
+        )
     elif karpenter is None:
         yield Finding("neighbours", "ok", "neither Karpenter nor Cluster Autoscaler is running")
 
@@ -252,15 +262,17 @@ def check_cloud_provider(context: CheckContext) -> Iterator[Finding]:
         full_classes = [name for name, spec in context.class_specs.items() if len(spec.tags) > MAX_NODECLASS_TAGS]
         if full_classes:
             classes = format_node_classes(full_classes)
-            message = f"your instances have the tag {tag}, but {classes} has too many tags to add it"
-            yield Finding(check, "warn", message, f"keep at most {MAX_NODECLASS_TAGS} in spec.tags")
+            message = (
+                f"your instances have the tag {tag}, but new nodes do not get it, because {classes} has too many tags"
+            )
+            yield Finding(check, "warn", message, f"keep at most {MAX_NODECLASS_TAGS} tags in spec.tags")
         else:
             message = f"{controller_state}; new nodes get the tag {tag}, like your instances; {naming}"
             yield Finding(check, "ok", message)
     elif context.facts.cloud_provider:
         message = (
-            f"{controller_state}, but no instance of the cluster has its tag, so new nodes are in none of its load "
-            "balancers"
+            f"{controller_state}, but no instance of the cluster has the tag kubernetes.io/cluster/NAME, so new nodes "
+            "are not added to the load balancers of Services"
         )
         yield Finding(check, "warn", message, "tag the control plane's instances kubernetes.io/cluster/NAME=owned")
     else:

@@ -58,7 +58,10 @@ def check_single_replicas(context: CheckContext) -> Iterator[Finding]:
     # ``read_workload_snapshot`` fills this with the cluster's objects.
     empty_snapshot = Snapshot(context.clock(), ClusterIdentity("", ""), context.settings.for_decisions)
     if context.settings.hand_over and not serves_admission_policies(context.api):
-        message = "handOver needs an admission policy, which came with Kubernetes 1.30, so no pod is handed over"
+        message = (
+            "the setting handOver (start a pod's replacement before the pod stops) has no effect, because it needs a "
+            "ValidatingAdmissionPolicy, which requires Kubernetes 1.30"
+        )
         yield Finding(REPLICAS, "warn", message, "upgrade Kubernetes, then: `joinery install`")
         empty_snapshot = msgspec.structs.replace(empty_snapshot, may_patch_pods=False)
     snapshot, _ = read_workload_snapshot(context.api, empty_snapshot)
@@ -73,7 +76,12 @@ def check_single_replicas(context: CheckContext) -> Iterator[Finding]:
     warnings = [*_downtime_warnings(assessments), *_data_loss_warnings(assessments)]
     yield from warnings
     if not warnings:
-        yield Finding(REPLICAS, "ok", "no eviction takes a Service down, or destroys data that Joinery can detect")
+        yield Finding(
+            REPLICAS,
+            "ok",
+            "of the workloads that can run on Joinery's nodes, none was found whose eviction would take a "
+            "Service down or destroy data",
+        )
     yield from _consolidation_notes(assessments)
 
 
@@ -90,8 +98,8 @@ def _data_loss_warnings(assessments: list[WorkloadAssessment]) -> Iterator[Findi
     if not with_data:
         return
     message = (
-        f"{join_workload_names(with_data)} may have data that eviction would destroy, which blocks node updates and "
-        "consolidation"
+        f"{join_workload_names(with_data)} may have data that eviction would destroy, so Joinery does not update or "
+        "consolidate their nodes"
     )
     fix = "to see why, and how to mark the data as disposable: `joinery workloads`"
     workloads = ", ".join(sorted(assessment.workload.key for assessment in with_data))
@@ -167,7 +175,9 @@ def _find_group_problem(context: CheckContext, arn: str, subnets: tuple[Subnet, 
             return _GroupProblem(description, "use a group in the nodes' VPC")
 
     if not group.get("LoadBalancerArns"):
-        return _GroupProblem("belongs to no load balancer, so its nodes get no requests", "add it to a listener")
+        return _GroupProblem(
+            "belongs to no load balancer, so new nodes get no requests through it", "add the target group to a listener"
+        )
     unserved_zones = {subnet.zone for subnet in subnets} - target_groups.zones(group["LoadBalancerArns"])
     if unserved_zones:
         description = f"gets no requests in {format_name_list(unserved_zones)}, where its load balancer has no subnet"
@@ -180,13 +190,15 @@ def _check_registration_permissions(context: CheckContext, arn: str, subject: st
     try:
         denied = [action for action in WRITE_ACTIONS if not is_allowed(context, caller_role_arn(context), action, arn)]
     except AwsError as error:
-        message = f"{subject} suits its nodes; the permission to register them could not be checked: {error}"
+        message = (
+            f"{subject} is suitable for new nodes; the permission to register targets could not be checked: {error}"
+        )
         return Finding(GROUPS, "unknown", message)
     if denied:
         statement = format_allow_statement(WRITE_ACTIONS, [arn])
-        fix = f"add it to target_group_arns in Terraform, or add to this host's role: `{statement}`"
+        fix = f"add the target group to target_group_arns in Terraform, or add to this host's role: `{statement}`"
         return CallerFinding(GROUPS, "fail", f"{subject}: {denied[0]} is not allowed", fix)
-    return Finding(GROUPS, "ok", f"{subject} accepts its nodes")
+    return Finding(GROUPS, "ok", f"{subject} accepts new nodes")
 
 
 def _check_attributes(context: CheckContext, arn: str, subject: str) -> Iterator[Finding]:
@@ -204,11 +216,12 @@ def _check_attributes(context: CheckContext, arn: str, subject: str) -> Iterator
             yield Finding(GROUPS, "warn", message, command_to_enable(_CROSS_ZONE_ATTRIBUTE))
         if _lacks_connection_termination(context, arn):
             message = (
-                f"{subject} keeps a deregistered node's connections open, so they hang when its instance is terminated"
+                f"{subject} keeps a deregistered node's connections open, so requests hang when the instance is "
+                "terminated"
             )
             yield Finding(GROUPS, "warn", message, command_to_enable(_CONNECTION_TERMINATION_ATTRIBUTE))
     except AwsError as error:
-        message = f"whether {subject} has cross-zone load balancing and connection termination is not known: {error}"
+        message = f"could not check whether {subject} has cross-zone load balancing and connection termination: {error}"
         yield Finding(GROUPS, "unknown", message)
 
 

@@ -64,7 +64,7 @@ def check_taints(context: CheckContext) -> Iterator[Finding]:
         fix = advise_editing_manifest("NodePool", record.pool)
         yield Finding("taints", "warn", f"{record.pool}: {record.reason}", fix)
     if not current_records:
-        yield Finding("taints", "ok", "no undeclared taint has kept pods off new nodes repeatedly")
+        yield Finding("taints", "ok", "no taint that is missing from a NodePool has repeatedly kept pods off new nodes")
 
 
 def check_daemonset_tolerations(context: CheckContext) -> Iterator[Finding]:
@@ -94,7 +94,10 @@ def check_default_spread(context: CheckContext) -> Iterator[Finding]:
 
     scheduler_pods = context.list_objects(api_paths.pods("kube-system"), "component=kube-scheduler")
     if any(_may_have_config_file(pod) for pod in scheduler_pods):
-        message = "kube-scheduler has a configuration file, and its default spread constraints are not known"
+        message = (
+            "kube-scheduler has a configuration file, and Joinery does not know which default "
+            "topologySpreadConstraints that file sets"
+        )
         fix = f"set {SPREAD_SETTING_NAME}, or let the daemon read them: `systemctl restart joinery`"
         yield Finding("scheduler", "warn", message, fix)
     else:
@@ -151,7 +154,9 @@ def check_labels_meant_as_annotations(context: CheckContext) -> Iterator[Finding
             message = f"the label {key} of {kind} {first_name}{more} does not prevent eviction or removal"
             yield Finding("marks", "warn", message, f'use the annotation {names.DO_NOT_DISRUPT}: "true"')
     if not has_warned:
-        yield Finding("marks", "ok", "no pod or node has a label in place of an annotation that would protect it")
+        yield Finding(
+            "marks", "ok", "no pod or node has do-not-disrupt or a similar annotation set as a label by mistake"
+        )
 
 
 def _qualified_name(metadata: dict[str, str]) -> str:

@@ -32,7 +32,9 @@ def check_zone_labels(context: CheckContext) -> Iterator[Finding]:
     for label in sorted(used_labels):
         unlabeled_nodes = sorted(node["name"] for node in fixed_nodes if label not in (node.get("labels") or {}))
         if not unlabeled_nodes:
-            yield Finding(CHECK, "ok", f"every fixed node has the label {label}, by which pods spread")
+            yield Finding(
+                CHECK, "ok", f"every node that Joinery did not launch has the label {label}, by which pods spread"
+            )
             continue
         example_pod = min(pod.model.key for pod in context.pods if _spreads_by(pod.model, label))
         message = (

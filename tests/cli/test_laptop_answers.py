@@ -134,7 +134,8 @@ def test_import_try_check_logs_and_ami_bump_work_from_laptop(sandbox, tmp_path):
     path = f"/apis/rbac.authorization.k8s.io/v1/namespaces/{names.NAMESPACE}/roles/joinery"
     rules = json.loads(sandbox.api.get(path))["rules"]
     sandbox.api.merge_patch(path, {"rules": [rule for rule in rules if rule.get("resourceNames") != [CONFIG_MAP]]})
-    assert "the daemon may not get configmaps in joinery-system" in laptop.run("check", code=1).stdout
+    said = " ".join(laptop.run("check", code=1).stdout.split())
+    assert "the daemon lacks the RBAC permission to get configmaps in joinery-system" in said
     deploy(sandbox, "batch", pool)
     wait_until(
         "a node",

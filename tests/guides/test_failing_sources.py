@@ -38,7 +38,7 @@ LACKS = {
     "Pricing": r"prices of us-east-1|prices are those of us-east-1|prices from us-east-1|pricing:GetProducts",
     "IAM": r"iam:(GetInstanceProfile|SimulatePrincipalPolicy)",
     "the daemon": r"no daemon|that come with Joinery|built-in",
-    "a right in the cluster": r"persistentvolumes|may not |no permission to",
+    "a right in the cluster": r"persistentvolumes|may not |no permission to|RBAC permission to|not allowed to read",
 }
 """What an answer must say that has changed."""
 FAULTS = {

@@ -217,7 +217,7 @@ def test_ami_family_is_detected_from_the_described_image():
     found = of(None, template("#!/bin/bash\napt-get update\n"), images=[image])
     assert specs(found, "EC2NodeClass")[0]["amiFamily"] == "RHEL"
     assert not said(found, "guess")
-    assert said(found, "image seems to be arm64")
+    assert said(found, "AMI seems to be arm64")
 
 
 def test_imported_manifests_pass_check_and_launch_the_same_instances_as_the_group(tmp_path):

@@ -100,9 +100,9 @@ def test_cost_names_host_ports_elastic_ips_and_target_groups_that_point_at_a_wor
     assert said.endswith("joinery replace a b")
     for caution in (
         "a: pod default/ingress-1 listens on this node's own address, on port 443",
-        f"a: traffic to its Elastic IP address {elastic['PublicIp']}",
-        "a: it is in target group by-address, which has IP address targets",
-        "a: it is in target group other-port on port 30080",
+        f"a: traffic to this node's Elastic IP address {elastic['PublicIp']}",
+        "a: this node is in target group by-address, which has IP address targets",
+        "a: this node is in target group other-port on port 30080",
     ):
         assert f" {caution}" in said
     assert " b: " not in said

@@ -260,7 +260,7 @@ def test_worker_missing_from_metrics_server_is_reported_by_check_cost_and_replac
 def test_check_reports_a_daemon_without_permission_to_read_metrics(beside_full):
     beside_full.status = 403
     [(level, said)] = beside_full.check()
-    assert (level, "may not read the metrics API" in said, "joinery install" in said) == ("warn", True, True)
+    assert (level, "not allowed to read the metrics API" in said, "joinery install" in said) == ("warn", True, True)
 
 
 def test_high_cpu_usage_limits_worker_removal_and_replace_warns_of_it_and_of_cron_jobs(team):

@@ -106,7 +106,7 @@ def test_lifecycle_hooks_schedules_and_policies_are_listed_or_reported_as_unknow
         ScheduledUpdateGroupActions=[{"AutoScalingGroupName": NAME, "ScheduledActionName": "night"}],
         ScalingPolicies=[],
     ).stderr
-    assert "lifecycle hook drain does not run for new nodes. If it drains them" in notes
+    assert "hook drain does not run for new nodes, which are not in the Auto Scaling group. Joinery drains" in notes
     assert "scheduled action night" in notes
     assert "foreign" not in notes
     assert "is not known" not in notes
@@ -141,7 +141,7 @@ def test_preferences_and_hardware_without_a_field_are_named() -> None:
     interfaces = [{"DeviceIndex": 0, "Groups": ["sg-1"]}, {"DeviceIndex": 1, "Groups": ["sg-2"]}]
     data = template(CpuOptions={"AmdSevSnp": "enabled"}, NetworkInterfaces=interfaces)
     found = of(group(**mixed(*attributes, OnDemandAllocationStrategy="prioritized")), data)
-    for words in ("several sets of attributes", "in their order", "SEV-SNP", "additional network interfaces"):
+    for words in ("several sets of attributes", "in the order listed", "SEV-SNP", "additional network interfaces"):
         assert said(found, words)
     assert "instance-memory Gte" not in requirements(found)
 

@@ -132,7 +132,7 @@ def test_each_node_gets_its_instance_id_or_a_warning_if_the_daemon_cannot_read_e
         [instance] = (one.id for one in sandbox.ec2.listed() if one.tags[names.TAG_NAME] == OLD)
         assert re.findall(r"--instance-ids (\S+)", said) == [instance]
         assert re.findall(r"instance of node (\S+) is not known", said) == ["metal-1", "metal-2"]
-        assert said.count("remove it there, or it is recreated") == 1
+        assert said.count("through that group or Terraform, so that it is not recreated") == 1
 
 
 def test_rejected_replace_suggests_undo_of_an_earlier_run_and_undo_fails_on_a_not_ready_node(tmp_path):

@@ -289,7 +289,7 @@ def test_nodeclass_gets_the_target_groups_that_no_controller_manages(cluster: Cl
         ((), "there is no worker from which to generate a new NodePool"),
         (("nobody",), "there is no node nobody"),
         (("control-plane",), "node control-plane is a control-plane node; name a worker"),
-        (("metal",), "no instance in ap-northeast-2 runs with the provider ID or address of node metal"),
+        (("metal",), "no running instance in ap-northeast-2 has the provider ID or address of node metal"),
         (("--region", "Seoul"), "region: "),
     ],
 )
@@ -417,7 +417,7 @@ def imported(cluster: Cluster, kind: str, **changes: Json) -> tuple[dict[str, Js
         ({}, "t3", "a: new nodes are T3 instead of T2"),
         ({"image": {"Public": False, "EnaSupport": True}}, "t3", "needs an NVMe driver"),
         ({"image": {"Public": False, "EnaSupport": False}}, "t2", "T3 needs an image with ENA support"),
-        ({"instance": {"Placement": {"AvailabilityZoneId": "use1-az3"}}}, "t2", "its zone has no T3"),
+        ({"instance": {"Placement": {"AvailabilityZoneId": "use1-az3"}}}, "t2", "worker's zone offers no T3"),
     ],
 )
 def test_t2_workers_get_t3_nodes_where_those_can_boot(cluster: Cluster, changes: Json, family: str, said: str) -> None:
@@ -435,4 +435,4 @@ def test_imported_spot_nodepool_has_lower_priority_for_pods_of_other_workers(
     add_worker(cluster, "b", taints=taints, InstanceMarketOptions={"MarketType": "spot"})
     pools, notes = imported(cluster, "m5.large")
     assert [pool.get("weight") for pool in pools.values()] == [weight, None]
-    assert ("NodePool workers gets a weight" in notes) == bool(weight)
+    assert ("NodePool workers gets spec.weight" in notes) == bool(weight)

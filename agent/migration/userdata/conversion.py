@@ -71,15 +71,18 @@ _BOTTLEROCKET_FLAG_TABLES: Final = {
 _NOTE_BY_PATTERN: Final = {
     # apt-get install -y kubelet, also across continued lines
     r"\b(apt|apt-get|dnf|yum)\b(.|\\\n)*\binstall\b(.|\\\n)*\bkubelet\b": (
-        "userData installs Kubernetes itself, so change it when you upgrade the cluster. If it does nothing else, "
-        "delete it: Joinery then installs containerd and the cluster's own version"
+        "userData installs Kubernetes itself, so you must edit userData whenever you upgrade the cluster. If the "
+        "script does nothing else, delete it: Joinery then installs containerd and the cluster's own version"
     ),
     # mdadm --create, followed anywhere by /var/lib/kubelet
     r"(?s)\bmdadm\b.*--create.*/var/lib/(kubelet|containerd)": (
         "userData puts the kubelet's directory on local disks, which Joinery does not account for; replace that with "
         "instanceStorePolicy: RAID0"
     ),
-    r"(?m)^#include": "userData includes files from elsewhere, which were not read; they must not join the node",
+    r"(?m)^#include": (
+        "userData includes files from elsewhere, which were not read; make sure that those files do not run kubeadm "
+        "join"
+    ),
     # reboot or shutdown -r outside a comment, or cloud-init's power_state
     r"(?m)^[^#\n]*\b(reboot|shutdown +-r)\b|^power_state:": "userData may reboot; any reboot must come after the join",
 }
@@ -205,7 +208,8 @@ def _review_notes(
     if has_user_data and rewriter.kubelet.has_remaining_flags:
         yield (
             "userData still gives the kubelet labels or settings that are now in the manifests too; remove them from "
-            "userData before you change them there, because its flags and drop-in files take precedence"
+            "userData before you change them in the manifests, because the flags and drop-in files in userData take "
+            "precedence"
         )
 
 

@@ -298,7 +298,8 @@ class JoinRewriter:
                 self.needs_join_script = True
         self.notes.append(
             f"{source.location(statement.line)}: {quote_excerpt(statement.text)} seems to join the node, and is "
-            f"replaced by {description}. If it does more, such as setting labels or taints, add that"
+            f"replaced by {description}. If the original command did more, such as setting labels or taints, add that "
+            "to the manifests"
         )
         return _replace_statement(statement, replacement)
 
@@ -426,9 +427,9 @@ class JoinRewriter:
         self.has_found_join = True
         self.needs_join_script = True
         self.notes.append(
-            f"{location}: kubeadm join is replaced by true, because only scripts that Joinery runs get a token. The "
-            "node joins after these scripts finish, so move anything that must follow the join to the end of the "
-            "last script"
+            f"{location}: kubeadm join is replaced by true (a command that does nothing), because only scripts that "
+            "Joinery runs get a token. The node joins after these scripts finish, so move anything that must follow "
+            "the join to the end of the last script"
         )
 
 

@@ -153,7 +153,7 @@ def _no_instance_type_finding(context: CheckContext, pool: NodePool) -> Finding:
             f"{pool.name}: no instance type that EC2 offers in the EC2NodeClass's zones meets the NodePool's "
             "requirements"
         )
-        fix = f"to see what it allows: `joinery types --live --pool {shell_quote(pool.name)}`"
+        fix = f"to see which types the NodePool allows: `joinery types --live --pool {shell_quote(pool.name)}`"
     return Finding(CHECK, "fail", message, fix)
 
 
@@ -282,7 +282,7 @@ def _check_ipv6_subnets(context: CheckContext, resolved: ResolvedClass, class_na
         if not has_ipv6:
             subnet_id = subnet["SubnetId"]
             message = f"{class_name}: subnet {subnet_id} has no IPv6 addresses, which nodes of this cluster need"
-            fix = "associate an IPv6 CIDR block with it, or remove it from subnetSelectorTerms"
+            fix = "associate an IPv6 CIDR block with the subnet, or remove the subnet from subnetSelectorTerms"
             yield Finding(CHECK, "fail", message, fix)
 
 
@@ -294,7 +294,7 @@ def _kms_key_findings(class_name: str, spec: EC2NodeClassSpec) -> Iterator[Findi
     disks = (mapping.ebs for mapping in spec.block_device_mappings if mapping.ebs is not None)
     keys = {disk.kms_key_id for disk in disks if disk.kms_key_id}
     for key in sorted(keys):
-        message = f"{class_name}: Joinery cannot check whether disks may be encrypted with {key}"
+        message = f"{class_name}: Joinery cannot check whether it is allowed to encrypt disks with the KMS key {key}"
         fix = (
             "see docs/operate/security.md, Encrypted disks; without those permissions, instances terminate at once "
             "(Client.InternalError)"

@@ -80,7 +80,8 @@ def check_pod_roles(context: CheckContext) -> Iterator[Finding]:
     if class_names := [name for name, spec in context.class_specs.items() if _user_data_needs_imdsv1(spec)]:
         classes = format_node_classes(class_names)
         message = (
-            f"the userData of {classes} calls the metadata service without a token, but the EC2NodeClass requires one"
+            f"the userData of {classes} calls the metadata service without a token (IMDSv1), but the EC2NodeClass "
+            "requires IMDSv2"
         )
         fix = "use IMDSv2 in the script, or set spec.metadataOptions.httpTokens: optional"
         yield Finding("pod-role", "warn", message, fix)
@@ -106,8 +107,8 @@ def _check_pods_keep_role(context: CheckContext) -> Iterator[Finding]:
             blocking_classes_by_workload_list.setdefault(workloads, []).append(name)
         elif current_profiles and resolved.instance_profile not in current_profiles:
             message = (
-                f"{workloads} can move from nodes with profile {format_name_list(current_profiles)} "
-                f"to those of {format_node_classes([name])}, which have {resolved.instance_profile}"
+                f"{workloads} can move from nodes with instance profile {format_name_list(current_profiles)} to nodes "
+                f"of {format_node_classes([name])}, which have instance profile {resolved.instance_profile}"
             )
             yield Finding(
                 "pod-role", "unknown", message, "make sure that the new role has the permissions that these pods use"
@@ -118,9 +119,12 @@ def _check_pods_keep_role(context: CheckContext) -> Iterator[Finding]:
     on_workers = ", which they get on your workers" if current_workers else ""
     for workloads, class_names in blocking_classes_by_workload_list.items():
         classes = format_node_classes(class_names)
-        message = f"pods of {workloads} seem to need their node's role{on_workers}, and {classes} blocks access to it"
+        message = (
+            f"pods of {workloads} seem to need their node's IAM role{on_workers}, but {classes} blocks pods' access "
+            "to the metadata service"
+        )
         fix = (
-            "give them AWS credentials of their own; or keep them off these nodes with a nodeSelector; or set "
+            "give these pods AWS credentials of their own; or keep them off these nodes with a nodeSelector; or set "
             f"spec.metadataOptions.httpPutResponseHopLimit: {hop_limit} and grant their permissions to the "
             "EC2NodeClass's role"
         )
@@ -153,7 +157,7 @@ def check_shared_role(context: CheckContext) -> Iterator[Finding]:
         if applies_to_any_instance:
             danger = (
                 "anyone who can use the role there has the daemon's permissions to launch instances and replace the "
-                "token"
+                "join token"
             )
             yield Finding("shared-role", "warn", f"{sharing}: {danger}", f"{fix}; no other policy may allow these")
 

@@ -28,10 +28,12 @@ _READ_PARAMETER: Final = "ssm:GetParameter"
 _WRITE_PARAMETER: Final = "ssm:PutParameter"
 _BASIC_DAEMON_ACTIONS: Final = ("ec2:DescribeInstances", "ec2:DescribeInstanceTypes", "pricing:GetProducts")
 """Actions that the daemon needs in every installation."""
-PRINT_POLICY_ADVICE: Final = "to print its policy: `joinery import node --iam shell`"
+PRINT_POLICY_ADVICE: Final = "to print the daemon's IAM policy: `joinery import node --iam shell`"
 ANY_INSTANCE: Final = "i-00000000000000000"
 """A made-up instance that no policy names. What IAM allows for this one, it allows for any instance."""
-_RUN_AS_DAEMON_ADVICE: Final = "run it on a control-plane node without AWS_PROFILE, AWS_ACCESS_KEY_ID and ~/.aws"
+_RUN_AS_DAEMON_ADVICE: Final = (
+    "run this check on a control-plane node without AWS_PROFILE, AWS_ACCESS_KEY_ID and ~/.aws"
+)
 _OTHER_CREDENTIALS_SUMMARY: Final = FindingSummary("checked with your AWS credentials, not the daemon's")
 
 
@@ -80,7 +82,7 @@ def check_caller(context: CheckContext) -> Iterator[Finding]:
     for role in context.daemon_roles or ():
         denied_actions = [action for action in _BASIC_DAEMON_ACTIONS if not is_allowed(context, role, action, "*")]
         if denied_actions:
-            message = f"the control plane ({role}) may not call {', '.join(denied_actions)}"
+            message = f"the control plane ({role}) is not allowed to call {', '.join(denied_actions)}"
             yield Finding(check, "fail", message, PRINT_POLICY_ADVICE)
 
 
@@ -97,7 +99,7 @@ def check_control_plane_instances(context: CheckContext) -> Iterator[Finding]:
         lacks_allow = error.denial is not None and not error.denial.advice
         if not lacks_allow or not context.caller_instance_id:
             raise
-        message = f"the daemon's policy is missing, or does not name this instance, {context.caller_instance_id}"
+        message = f"the daemon's IAM policy is missing, or does not name this instance, {context.caller_instance_id}"
         yield Finding("daemon-rights", "fail", message, f"{PRINT_POLICY_ADVICE}, with your own credentials")
         return
 
@@ -105,7 +107,7 @@ def check_control_plane_instances(context: CheckContext) -> Iterator[Finding]:
         with suppress(AwsError):  # ``iam_roles.check_shared_role`` reports a simulation that fails
             for node in shared.control_plane:
                 if not may_write_token(context, shared.role, node.instance):
-                    problem = f"the daemon's policy does not name {node.node} ({node.instance})"
+                    problem = f"the daemon's IAM policy does not name {node.node} ({node.instance})"
                     message = f"{problem}, so the daemon cannot work there"
                     yield Finding("daemon-rights", "fail", message, PRINT_POLICY_ADVICE)
 
@@ -122,7 +124,10 @@ def _check_parameter_access(context: CheckContext, check: str, subject: str, rol
         # ``denial`` is None if no IAM policy has caused the error, as with missing credentials.
         is_simulation_denied = isinstance(error, Denied) and error.denial is not None
         if is_simulation_denied:
-            fix = f"to check it, use credentials that may call {SIMULATE_ACTION}; the daemon does not need that"
+            fix = (
+                f"to check it, use credentials that may call {SIMULATE_ACTION}; the daemon does not need that "
+                "permission"
+            )
             return UntestedFinding(check, "unknown", f"{subject}: could not be checked", fix)
         return Finding(check, "unknown", f"{subject}: could not be checked: {error}")
     if denied:

@@ -29,10 +29,18 @@ def check_interruptions(context: CheckContext) -> Iterator[Finding]:
     if queue_name is not None:
         yield _check_queue(context, queue_name)
     elif any(allows_capacity_type(pool, "spot") for pool in context.pools):
-        message = "interruptionQueue is not set, so EC2 is polled every 30 s; spot nodes have less time to drain"
-        yield Finding(CHECK, "warn", message, "set it to the queue that Terraform creates (interruption_queue = true)")
+        message = (
+            "interruptionQueue is not set, so Joinery polls EC2 for spot interruptions every 30 s; spot nodes have "
+            "less time to drain"
+        )
+        yield Finding(
+            CHECK,
+            "warn",
+            message,
+            "set interruptionQueue to the SQS queue that Terraform creates (interruption_queue = true)",
+        )
     else:
-        yield Finding(CHECK, "ok", "interruptionQueue is not set, so scheduled events are polled")
+        yield Finding(CHECK, "ok", "interruptionQueue is not set, so Joinery polls EC2 for scheduled events")
 
     for poll in (fetch_scheduled_events, fetch_spot_interruptions):
         try:

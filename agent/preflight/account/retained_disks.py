@@ -23,7 +23,7 @@ CHECK: Final = "disks"
 _RETAIN_ACTION: Final = "ec2:ModifyInstanceAttribute"
 _LIST_ACTION: Final = "ec2:DescribeVolumes"
 _CONSEQUENCE_IF_DENIED: Final = {
-    _RETAIN_ACTION: "a disk with data is deleted with its instance, as in a spot interruption",
+    _RETAIN_ACTION: "a disk with data is deleted when its instance is terminated, for example by a spot interruption",
     _LIST_ACTION: "leftover disks cost money and are not reported",
 }
 
@@ -45,11 +45,11 @@ def check_disk_permissions(context: CheckContext) -> Iterator[Finding]:
 
     for action, consequence in _CONSEQUENCE_IF_DENIED.items():
         if action not in permissions:
-            yield UntestedFinding(CHECK, "unknown", f"whether the daemon may call {action} could not be checked")
+            yield UntestedFinding(CHECK, "unknown", f"could not check whether the daemon is allowed to call {action}")
         elif not permissions[action]:
-            yield Finding(CHECK, "warn", f"the daemon may not call {action}, so {consequence}", fix, summary)
+            yield Finding(CHECK, "warn", f"the daemon is not allowed to call {action}, so {consequence}", fix, summary)
     if permissions.get(_RETAIN_ACTION) and permissions.get(_LIST_ACTION):
-        yield Finding(CHECK, "ok", "the daemon may retain disks with data, and list the retained disks")
+        yield Finding(CHECK, "ok", "the daemon is allowed to retain disks with data, and list the retained disks")
 
 
 def check_retained_disks(context: CheckContext) -> Iterator[Finding]:

@@ -62,7 +62,7 @@ def compare_quota(capacity_type: str, quota: int, pools: Sequence[NodePool], use
     name = quota_name(_STANDARD_INSTANCE_TYPE, capacity_type)
     fix = f'raise "{name}" in the AWS console, under Service Quotas, Amazon EC2'
     if quota - used < _SMALLEST_INSTANCE_VCPUS:
-        return Finding("quota", "fail", f"another node would exceed the quota; the quota is {message}", fix)
+        return Finding("quota", "fail", f"another node would exceed the EC2 vCPU quota; the quota is {message}", fix)
     if limit_vcpus > quota:
         return Finding("quota", "warn", message, f"{fix}, or lower the NodePools' limits")
     return Finding("quota", "ok", message)

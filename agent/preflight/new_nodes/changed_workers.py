@@ -258,11 +258,11 @@ def _advice(
 
     # Every edit makes the existing nodes drift, except adding a subnet.
     causes_drift = bool(lost) or any(trait.kind != "subnet" for trait in gained)
-    drift_warning = ", which replaces its nodes" if causes_drift else ""
+    drift_warning = ", which replaces the NodePool's nodes" if causes_drift else ""
     return (
-        f"to match the workers in your pools.yaml, {'; '.join(edits)}; apply the file{drift_warning}: {APPLY_POOLS}; "
-        f"if the difference is intended, give NodePool {pool.name} this annotation instead, and no node is replaced: "
-        f"{names.WORKER_TRAITS}: '{format_traits_annotation(worker_traits)}'"
+        f"to make new nodes match the workers, in your pools.yaml {'; '.join(edits)}; apply the file{drift_warning}: "
+        f"{APPLY_POOLS}; if the difference is intended, give NodePool {pool.name} this annotation instead, and no "
+        f"node is replaced: {names.WORKER_TRAITS}: '{format_traits_annotation(worker_traits)}'"
     )
 
 

@@ -29,7 +29,8 @@ from agent.preflight.pod_inspection import RunningPod
 
 _CHECK: Final = "node-data"
 _HOST_PATH_ADVICE: Final = (
-    f"pin each workload to the node that has its data, with {names.HOSTNAME}; if a pod's own hostPath may be lost, "
+    f"pin each workload to the node that has its data, with a nodeSelector on {names.HOSTNAME}; "
+    "if losing a pod's hostPath data is acceptable, "
     f'annotate its workload {names.DISPOSABLE}: "true"'
 )
 
@@ -54,7 +55,7 @@ def _check_storage_systems(context: CheckContext) -> Iterator[Finding]:
 
         message = (
             f"{storage.name} may put the only copy of a volume on a node of NodePool "
-            f"{format_name_list(affected_pools)}, so these nodes are never removed"
+            f"{format_name_list(affected_pools)}, and Joinery never removes a node that may hold such a copy"
         )
         fix = (
             f'{storage.keep_off_advice}; then add the annotation {names.DISPOSABLE}: "true" to the NodePools\' '
@@ -74,8 +75,8 @@ def _check_host_paths(context: CheckContext) -> Iterator[Finding]:
         return
     workloads = format_name_list(pod.workload for pod in pods)
     message = (
-        f"pods of {workloads} store data in a hostPath, but are not pinned to its node. On a Joinery node they would "
-        "start without their files, and block that node's removal forever"
+        f"pods of {workloads} store data in a hostPath, but are not pinned to the node that has the data. On a "
+        "Joinery node they would start without their files, and block that node's removal forever"
     )
     summary = (
         f"pods of {workloads} would lack their hostPath files on a new node, which is then never removed; set a "

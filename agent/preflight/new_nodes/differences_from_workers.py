@@ -128,10 +128,11 @@ def check_registries(context: CheckContext) -> Iterator[Finding]:
         if not unconfigured:
             continue
         message = (
-            f"pods pull from {unconfigured}, and {format_node_classes([name])} configures no CA or plain HTTP for it"
+            f"pods pull from {unconfigured}, and {format_node_classes([name])} configures neither a private CA nor "
+            "plain HTTP for that registry"
         )
         fix = (
-            "if the workers' containerd has one, write /etc/containerd/certs.d/REGISTRY/hosts.toml in "
+            "if containerd on the workers has such a setting, write /etc/containerd/certs.d/REGISTRY/hosts.toml in "
             "spec.userData; to see whether it is needed: `joinery try NODEPOOL --pull IMAGE`"
         )
         summary = FindingSummary(
@@ -178,7 +179,7 @@ def check_security_groups(context: CheckContext) -> Iterator[Finding]:
                 f"{tagged_count} of the {len(group_ids)} security groups of {format_node_classes([name])} have the "
                 f"tag {CLUSTER_TAG_PREFIX}NAME, so no Service gets a load balancer while such a node exists"
             )
-            yield Finding("security-groups", "warn", message, "put that tag on exactly one of them")
+            yield Finding("security-groups", "warn", message, "put that tag on exactly one of these security groups")
 
 
 def _has_load_balancer_controller(context: CheckContext) -> bool:

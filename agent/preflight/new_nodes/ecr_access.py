@@ -51,7 +51,7 @@ def check_ecr(context: CheckContext) -> Iterator[Finding]:
     custom_classes = [name for name, spec in specs.items() if spec.family == "Custom" and not _has_own_provider(spec)]
     if custom_classes:
         classes = format_node_classes(custom_classes)
-        message = f"{usage_prefix}Joinery cannot install the credential provider on nodes of {classes}"
+        message = f"{usage_prefix}Joinery cannot install the kubelet's ECR credential provider on nodes of {classes}"
         fix = "make sure that their AMI has it; to test a pull: `joinery try NODEPOOL`"
         yield Finding("ecr", "unknown", message, fix)
 
@@ -78,7 +78,7 @@ def _check_pull_permissions(context: CheckContext, role: str, class_names: list[
             if not iam_simulation.is_allowed(context, role, action, resource):
                 denied_actions.append(action)
     except AwsError as error:
-        message = f"whether nodes of {classes} may pull from ECR could not be checked: {error}"
+        message = f"could not check whether nodes of {classes} are allowed to pull from ECR: {error}"
         return Finding("ecr", "unknown", message, f"to test a pull: `joinery try NODEPOOL`; if that fails, {fix}")
 
     if denied_actions:

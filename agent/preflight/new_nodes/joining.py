@@ -117,10 +117,12 @@ def check_endpoint(context: CheckContext) -> Iterator[Finding]:
         fix = "add the name to the API server's certificate (kubeadm: apiServer.certSANs), or set apiServerEndpoint"
         yield Finding("endpoint", "fail", f"{facts.endpoint}: {error.verify_message}", fix)
     except OSError as error:
-        fix = "open the port from the nodes' security group, or set apiServerEndpoint"
+        fix = "allow traffic to that port from the nodes' security group, or set apiServerEndpoint"
         yield Finding("endpoint", "fail", f"{facts.endpoint} cannot be reached from this host: {error}", fix)
     else:
-        yield Finding("endpoint", "ok", f"nodes join at {facts.endpoint}, whose certificate is signed by the pinned CA")
+        yield Finding(
+            "endpoint", "ok", f"nodes join at {facts.endpoint}, whose certificate is signed by the cluster's CA"
+        )
 
 
 def _hosts_file_findings(context: CheckContext) -> Iterator[Finding]:
@@ -132,10 +134,10 @@ def _hosts_file_findings(context: CheckContext) -> Iterator[Finding]:
     local_entry = f"this host has {facts.host} in /etc/hosts, as {facts.endpoint_address}"
     class_names = [name for name, spec in context.class_specs.items() if spec.family in {"Bottlerocket", "Custom"}]
     if not facts.hosts_line:  # empty if the address is of no use on other hosts, such as a loopback address
-        fix = "unless DNS knows the name, map it to this host's private address in /etc/hosts"
+        fix = "unless DNS resolves the name, map the name to this host's private address in /etc/hosts"
         yield Finding("endpoint", "warn", f"{local_entry}, which new nodes cannot use", fix)
     elif class_names:
-        fix = f"unless DNS knows the name, add this line in its userData: {facts.hosts_line}"
+        fix = f"unless DNS resolves the name, make the EC2NodeClass's userData add this hosts entry: {facts.hosts_line}"
         yield Finding("endpoint", "warn", f"{local_entry}, and nodes of {format_node_classes(class_names)} do not", fix)
 
 

@@ -29,9 +29,17 @@ def check_admission(context: CheckContext) -> Iterator[Finding]:
     """Report what the ``admission`` setting protects against. For ``attested``, also check that it works."""
     mode = context.settings.admission
     if mode == "token":
-        yield Finding(CHECK, "warn", "anyone who has the token can join under any name", "set admission: attested")
+        yield Finding(
+            CHECK,
+            "warn",
+            "anyone who has the join token can join the cluster under any node name",
+            "set admission: attested",
+        )
     elif mode == "verified":
-        message = "a stolen token can be used for instances that are just booting; admission: attested prevents that"
+        message = (
+            "a stolen join token can be used to pose as an instance that is still booting; admission: attested "
+            "prevents that"
+        )
         yield Finding(CHECK, "ok", message)
     else:
         yield from _check_attestation(context)
@@ -79,8 +87,11 @@ def _check_sts_endpoint(context: CheckContext, verifier: CallerVerifier) -> Iter
     """Warn if the AWS client is configured for a special STS endpoint, which the verification cannot use."""
     configured_url = context.session.client("sts").meta.endpoint_url.rstrip("/")
     if configured_url not in {verifier.url.rstrip("/"), "https://sts.amazonaws.com"}:
-        message = f"identity proofs are sent to {verifier.host}, for which instances sign them, not to {configured_url}"
-        fix = "if only FIPS or dual-stack endpoints may be used, set admission: verified"
+        message = (
+            f"Joinery verifies instances' identity at {verifier.host}, not at the configured STS endpoint "
+            f"{configured_url}, because instances sign their proofs for the former"
+        )
+        fix = "if you must use only FIPS or dual-stack endpoints, set admission: verified"
         yield Finding(CHECK, "warn", message, fix)
 
 
@@ -93,7 +104,10 @@ def _check_profile_roles(context: CheckContext, verifier: CallerVerifier) -> Ite
     for profile in sorted(profiles):
         role = verifier.roles.of(profile)
         if role.name is None and profile not in context.settings.profile_roles:
-            problem = f"instances with instance profile {profile} are admitted only if their role has the same name"
+            problem = (
+                f"instances with instance profile {profile} can join only if their IAM role has the same name as the "
+                "profile"
+            )
             fix = f"name the role in the settings: profileRoles: {{{profile}: ROLE}}"
             yield Finding(CHECK, "warn", f"{problem}, because the IAM lookup failed: {role.last_error}", fix)
 

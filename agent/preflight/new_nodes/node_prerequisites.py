@@ -23,10 +23,12 @@ def check_workers(context: CheckContext) -> Iterator[Finding]:
     # ``context.workers`` has only those fixed nodes whose instance was found in EC2.
     if fixed_node_count and not context.workers:
         message = (
-            f"EC2 shows no instance for the cluster's {pluralize(fixed_node_count, 'node')}, so EC2NodeClasses are "
-            "not compared with them"
+            f"EC2 shows no instance for the cluster's {pluralize(fixed_node_count, 'node')}, so Joinery cannot "
+            "compare EC2NodeClasses with your existing instances"
         )
-        yield Finding("workers", "unknown", message, "make sure that the region setting matches their region")
+        yield Finding(
+            "workers", "unknown", message, "make sure that the region setting matches the region of your instances"
+        )
     else:
         message = f"EC2NodeClasses are compared with {pluralize(len(context.workers), 'fixed node')}"
         yield Finding("workers", "ok", message)
@@ -65,11 +67,14 @@ def check_other_approver(context: CheckContext) -> Iterator[Finding]:
     approvers = [pod.workload for pod in context.pods if _is_approver_that_denies(pod)]
     if class_names and approvers:
         message = (
-            f"{format_name_list(approvers)} denies the serving certificate of a node whose name it does not expect "
-            f"or cannot resolve; kubectl logs and exec then fail on nodes of {format_node_classes(class_names)}"
+            f"{format_name_list(approvers)} denies the kubelet serving certificate of a node whose name it does not "
+            f"expect or cannot resolve; kubectl logs and exec then fail on nodes of {format_node_classes(class_names)}"
         )
         yield Finding(
-            "approver", "warn", message, "set its environment variable SKIP_DENY_STEP=true, so that it only approves"
+            "approver",
+            "warn",
+            message,
+            "set the approver's environment variable SKIP_DENY_STEP=true, so that it only approves",
         )
 
 

@@ -171,8 +171,8 @@ def check_trust_policies(context: CheckContext) -> Iterator[Finding]:
                 yield Finding(check, "unknown", f"IAM does not show the trust policy of role {role['RoleName']}")
             elif principals := other_principals(policy):
                 message = (
-                    f"role {role['RoleName']} can also be assumed by {', '.join(principals)}, "
-                    "who can then read the token and join as any instance that has this role and no Node yet"
+                    f"role {role['RoleName']} can also be assumed by {', '.join(principals)}, who can then read the "
+                    "join token and join as any instance that has this role and no Node yet"
                 )
                 yield Finding(check, "warn", message, "restrict its trust policy to the service ec2.amazonaws.com")
             else:
@@ -260,12 +260,12 @@ def _class_exposure_warnings(context: CheckContext, pods_using_role: Sequence[Ru
         exposure = describe_class_imds_exposure(spec)
         if not exposure:
             continue
-        message = f"EC2NodeClass {name} has {exposure}: every pod can read the token and act as its node"
+        message = f"EC2NodeClass {name} has {exposure}: every pod can read the join token and act as its node"
         fix = "set spec.metadataOptions to httpTokens: required and httpPutResponseHopLimit: 1"
         if dependent_pods := [pod for pod in pods_using_role if context.may_run_on(pod, name)]:
             fix = _credentials_first_advice(dependent_pods)
         elif workloads := _list_possible_aws_callers(pod for pod in context.pods if context.may_run_on(pod, name)):
-            fix = f"if no pod that may run there uses the role ({workloads}), {fix}"
+            fix = f"if no pod that can run there needs the node's IAM role (check {workloads}), {fix}"
         yield Finding("hop-limit", "warn", message, fix)
 
 
@@ -303,7 +303,7 @@ def _instance_exposure_warnings(
     ids_by_exposure: dict[str, list[str]] = {}
     for instance_id, access in sorted(access_by_instance.items()):
         if unsafe_option := describe_imds_exposure(access.endpoint, access.tokens, access.hop_limit):
-            gain = "has the daemon's AWS permissions" if access.has_daemon_role else "can read the token"
+            gain = "has the daemon's AWS permissions" if access.has_daemon_role else "can read the join token"
             ids_by_exposure.setdefault(f"{unsafe_option}: every pod there {gain}", []).append(instance_id)
 
     for exposure, ids in ids_by_exposure.items():
@@ -322,14 +322,16 @@ def _instance_advice(context: CheckContext, instance_ids: Sequence[str], pods_us
     ebs_workers = [node for node in find_workers_where_driver_needs_imds(context) if node.instance in instance_ids]
     if ebs_workers:
         patch_command = format_node_patch_command(context, ebs_workers)
-        return f"do not change it until the EBS driver no longer needs the metadata service: {patch_command}"
+        return (
+            f"do not restrict the metadata service until the EBS driver no longer needs that service: {patch_command}"
+        )
 
     node_by_instance = {node.instance: node.node for node in context.workers}
     node_names = {node_by_instance.get(instance_id) for instance_id in instance_ids}
     has_unknown_node = None in node_names  # then any pod may be running there
     pods = (pod for pod in context.pods if has_unknown_node or pod.model.node_name in node_names)
     if workloads := _list_possible_aws_callers(pods):
-        return f"if no pod there uses the role ({workloads}), require IMDSv2 with the hop limit 1"
+        return f"if no pod there needs the instance's IAM role (check {workloads}), require IMDSv2 with the hop limit 1"
 
     options = ("--http-tokens", "required", "--http-put-response-hop-limit", "1")
     region = context.settings.region
@@ -342,7 +344,10 @@ def _instance_advice(context: CheckContext, instance_ids: Sequence[str], pods_us
 
 def _credentials_first_advice(pods_using_role: Sequence[RunningPod]) -> str:
     workloads = format_name_list(pod.workload for pod in pods_using_role)
-    return f"do not change it until the pods of {workloads} have hostNetwork or AWS credentials of their own"
+    return (
+        f"do not restrict the metadata service until the pods of {workloads} have hostNetwork or AWS credentials of "
+        "their own"
+    )
 
 
 def _list_possible_aws_callers(pods: Iterable[RunningPod]) -> str:

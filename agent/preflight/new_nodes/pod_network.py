@@ -127,7 +127,7 @@ def _check_permission_to_turn_off(context: CheckContext, class_names: list[str])
         role = iam_simulation.caller_role_arn(context)
         is_allowed = iam_simulation.is_allowed(context, role, _MODIFY_INSTANCE, instance_arn, condition_values)
     except AwsError as error:
-        message = f"{consequence}; its permission to do so could not be checked: {error}"
+        message = f"{consequence}; the daemon's permission to do so could not be checked: {error}"
         return CallerFinding(_SOURCE_CHECK, "unknown", message, "`joinery try NODEPOOL`")
     if is_allowed:
         return CallerFinding(_SOURCE_CHECK, "ok", f"the daemon may turn the source/destination check off for {classes}")
@@ -243,8 +243,8 @@ def check_vpc_addresses(context: CheckContext) -> Iterator[Finding]:
             "lose connectivity on nodes that are Ready"
         )
         fix = (
-            "select an image of your own that is prepared for it; "
-            "see docs/nodes/your-cluster.md, Pods with VPC addresses"
+            "select an AMI of your own that is prepared for this pod network; see docs/nodes/your-cluster.md, Pods "
+            "with VPC addresses"
         )
         yield Finding("vpc-addresses", "warn", message, fix)
 
@@ -301,6 +301,6 @@ def check_local_api_address(context: CheckContext) -> Iterator[Finding]:
         yield Finding(check, "ok", f"{expectation}, which nodes of {classes} forward to {facts.endpoint}")
     if not_forwarded:
         classes = format_node_classes(not_forwarded)
-        message = f"{expectation}, which nodes of {classes} do not serve, so no Service works there"
+        message = f"{expectation}, where nothing listens on nodes of {classes}, so no Service works there"
         fix = f"use an amiFamily such as Ubuntu, or write {facts.endpoint} into the ConfigMap kube-proxy"
         yield Finding(check, "warn", message, fix)

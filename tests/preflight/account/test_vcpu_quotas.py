@@ -59,7 +59,7 @@ def test_quota_too_full_for_one_more_node_is_reported() -> None:
     found = compare_quota("on-demand", 5, [_pool("a", 2_000)], used=4)
     assert (found.level, *found.message.split("; ")[:2]) == (
         "fail",
-        "another node would exceed the quota",
+        "another node would exceed the EC2 vCPU quota",
         "the quota is 5 vCPUs of on-demand instances, of which 4 are in use",
     )
     assert compare_quota("on-demand", 6, [_pool("a", 2_000)], used=4).level == "ok"

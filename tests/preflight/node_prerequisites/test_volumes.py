@@ -58,15 +58,17 @@ def test_a_hop_limit_of_1_is_advised_only_once_the_driver_can_do_without_the_met
     with made(described, world, tmp_path) as cluster:
 
         def advice():
-            [fix] = (f.fix for f in warnings(cluster, "hop-limit") if f.message.endswith("can read the token"))
+            [fix] = (f.fix for f in warnings(cluster, "hop-limit") if f.message.endswith("can read the join token"))
             return fix
 
-        assert advice().startswith("do not change it until the pods of kube-system/ebs-csi-controller have")
-        assert [f.fix.startswith("give them AWS credentials") for f in warnings(cluster, "pod-role")] == [True]
+        assert advice().startswith(
+            "do not restrict the metadata service until the pods of kube-system/ebs-csi-controller have"
+        )
+        assert [f.fix.startswith("give these pods AWS credentials") for f in warnings(cluster, "pod-role")] == [True]
 
         add_secret(cluster, {"key_id": "YQ==", "access_key": "Yg=="})
         assert warnings(cluster, "pod-role") == warnings(cluster, "ebs-driver") == []
-        assert advice().startswith("do not change it until the EBS driver")
+        assert advice().startswith("do not restrict the metadata service until the EBS driver")
 
         run(cluster, advice())
         assert "the hop limit 1" in advice()

@@ -125,7 +125,7 @@ def test_hop_limit_advice_names_the_pods_that_may_use_the_node_role(cluster: Clu
     cluster.change_class({"metadataOptions": {"httpPutResponseHopLimit": 2}})
     cluster.run(Running(pod="shop"))
     [finding] = found(cluster, "hop-limit")
-    assert finding.fix.startswith("if no pod that may run there uses the role (kube-system/shop")
+    assert finding.fix.startswith("if no pod that can run there needs the node's IAM role (check kube-system/shop")
 
 
 def test_pods_without_requests_are_named(cluster: Cluster) -> None:
@@ -183,7 +183,7 @@ def test_with_other_credentials_check_evaluates_the_daemons_permissions_or_says_
         *(("daemon-rights", "unknown"), ("daemon-rights", "fail"), ("token-rights", "fail")),
         *(("launch", "unknown"), ("prices", "unknown")),
     }
-    assert any(one.message.endswith("role/control) may not call pricing:GetProducts") for one in findings)
+    assert any(one.message.endswith("role/control) is not allowed to call pricing:GetProducts") for one in findings)
 
 
 def test_permissions_of_other_credentials_neither_pass_nor_fail_for_the_daemon(cluster: Cluster) -> None:
