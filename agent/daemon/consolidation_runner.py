@@ -93,7 +93,7 @@ def _describe_failure(return_code: int, stderr: str) -> str:
     last_line = lines[-1] if lines else ""
     # Native code aborts when an allocation fails, and the kernel's OOM killer sends SIGKILL.
     if last_line.startswith("MemoryError") or -return_code in {signal.SIGABRT, signal.SIGKILL}:
-        return f"memory ran out: it needs more than {MEMORY_MIB} MiB, or less was available"
+        return f"memory ran out: the search needs more than {MEMORY_MIB} MiB, or less was available"
     if return_code < 0:
         return f"its process was killed by signal {-return_code}"
     return last_line or f"its process exited with code {return_code}"
@@ -188,7 +188,8 @@ class ConsolidationRunner:
         notices = plan.notices
         if self._failure:
             message = (
-                f"nodes in use are currently not consolidated: the consolidation search failed, because {self._failure}"
+                "nodes that run pods are currently not consolidated: the consolidation search failed, because "
+                f"{self._failure}"
             )
             reason = Reason("PlanFault", message)
             notices = (*notices, Notice("Namespace", NAMESPACE, reason, namespace=NAMESPACE))

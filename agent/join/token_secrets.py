@@ -119,7 +119,10 @@ class TokenApi:
         if BOOTSTRAP_GROUP not in user.groups:
             return f"the API server does not put it in the group {BOOTSTRAP_GROUP}"
         if KUBEADM_GROUP in user.groups:
-            return f"it belongs to {KUBEADM_GROUP}, whose requests kubeadm approves unchecked"
+            return (
+                f"it belongs to {KUBEADM_GROUP}, whose certificate requests are approved automatically, without "
+                "Joinery's checks"
+            )
         if not self._has_signed_cluster_info(token.id):
             return "the controller manager has not signed kube-public/cluster-info with it"
         return ""

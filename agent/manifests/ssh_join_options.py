@@ -33,7 +33,9 @@ def _check_label_key(key: str) -> str:
 
     domain = key.partition("/")[0] if "/" in key else ""
     if _is_in_domains(domain, _JOINERY_DOMAINS):
-        raise validation_error(f"{key} is restricted, because only nodes that Joinery launches have its labels")
+        raise validation_error(
+            f"{key} is restricted, because labels of this domain are only for nodes that Joinery launches"
+        )
     is_exempt = _is_in_domains(domain, _KUBELET_DOMAINS) or key in _KUBELET_LABELS
     if _is_in_domains(domain, _KUBERNETES_DOMAINS) and not is_exempt:
         raise validation_error(

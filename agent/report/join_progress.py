@@ -35,7 +35,7 @@ MAX_CONSOLE_LINES: Final = 40
 """The most lines of console output that are kept for display."""
 
 PHASE_DESCRIPTIONS: Final = {
-    "begin": "its script has started",
+    "begin": "Joinery's script has started",
     "facts": "it is reading the join configuration from Parameter Store",
     "identity": "it is asking the metadata service for its identity",
     "reset": "an earlier join is being undone",
@@ -48,9 +48,11 @@ PHASE_DESCRIPTIONS: Final = {
     "trim": "the image is being tuned to boot faster",
     "clean": "its identity and logs are being removed",
     "baked": "it is prepared, and is powering off",
-    "certificate": "it reads the bootstrap token, uses it to request its certificate, and waits for Joinery's approval",
+    "certificate": (
+        "it reads the bootstrap token, requests a kubelet client certificate, and waits for Joinery's approval"
+    ),
     "token": "it is reading the bootstrap token from Parameter Store",
-    "user-script": "the script of the EC2NodeClass is running",
+    "user-script": "the script in spec.userData of the EC2NodeClass is running",
     "join": "kubeadm join is running; it may be waiting for its certificate to be approved",
     "joined": "it has joined; if the node is not Ready, check the pod network and the kubelet",
 }
@@ -84,14 +86,17 @@ def parse_console_output(output: str) -> JoinProgress:
     """Return the join progress that the console output shows: the last phase, any failure, and the last lines."""
     lines = _clean_lines(output)
     if not lines:
-        return JoinProgress("it has not printed anything yet; EC2 shows console output only a few minutes after boot")
+        return JoinProgress(
+            "it has not printed anything yet, or EC2 does not show the output yet; console output can take a few "
+            "minutes to appear after boot"
+        )
     lines, shut_down = _without_shutdown(lines)
 
     for index in reversed(range(len(lines))):
         if phase_match := _PHASE_LINE.search(lines[index]):
             return _progress_at_phase(lines, index, phase_match, shut_down=shut_down)
 
-    state = "has shut down before it ran" if shut_down else "is still booting"
+    state = "shut down before the script ran" if shut_down else "is still booting"
     summary = f"Joinery's script has not printed anything; the instance {state}, or its userData is not Joinery's"
     return JoinProgress(summary, lines=tuple(lines[-MAX_CONSOLE_LINES:]), shut_down=shut_down)
 

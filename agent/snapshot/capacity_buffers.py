@@ -154,7 +154,7 @@ def _resolve_buffer(buffer: CapacityBuffer, spec: CapacityBufferSpec, find: Find
     except (WireDecodeError, QuantityError) as error:
         raise UnresolvedBuffer(RESOLUTION_FAILED, f"{reference}: {error}") from error
     if replicas > MAX_PODS:
-        message = f"it requests capacity for {replicas:,} pods, and at most {MAX_PODS:,} are possible"
+        message = f"it requests capacity for {replicas:,} pods, but Joinery supports at most {MAX_PODS:,}"
         raise UnresolvedBuffer(RESOLUTION_FAILED, message)
 
     return replace(

@@ -106,7 +106,7 @@ def provisioning_request(obj: Mapping[str, Any]) -> ProvisioningRequest:
             return _with_error(request, f'the parameter ValidUntilSeconds must be a number of seconds, not "{seconds}"')
         request = replace(request, valid_seconds=int(seconds))
     if request.count > MAX_PODS:
-        return _with_error(request, f"it asks for {request.count:,} pods, and at most {MAX_PODS:,} are possible")
+        return _with_error(request, f"it asks for {request.count:,} pods, but Joinery supports at most {MAX_PODS:,}")
     return request
 
 

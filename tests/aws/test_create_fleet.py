@@ -132,7 +132,7 @@ def test_stored_request_is_resent_unchanged(world: World) -> None:
 
 def test_different_request_with_same_client_token_raises_token_spent(world: World) -> None:
     world.ec2.create_fleet(world.request(), world.token())
-    with pytest.raises(errors.TokenSpent, match="the next attempt uses a new token"):
+    with pytest.raises(errors.TokenSpent, match="the next attempt uses a new idempotency token"):
         world.ec2.create_fleet(world.request(world.override("t3.large")), world.token())
     assert len(world.ec2.list_instances()) == 1
 

@@ -100,7 +100,7 @@ def test_a_denial_names_the_action_that_is_missing_and_hides_the_encoded_blob() 
     assert isinstance(error, errors.Denied)
     assert str(error) == (
         "ec2:CreateFleet: not allowed: iam:PassRole on arn:aws:iam::1:role/node (UnauthorizedOperation); "
-        "allow it in the policy of the daemon's role; for a script that grants Joinery's permissions: "
+        "allow this action in the policy of the daemon's IAM role; for a script that grants Joinery's permissions: "
         "`joinery import node --iam shell >iam.sh`"
     )
 

@@ -30,7 +30,7 @@ def test_the_cause_at_the_end_of_a_long_message_is_read() -> None:
     )
     said = str(error_from_code("UnauthorizedOperation", message, "ec2:CreateFleet"))
     assert f"on {resource} (an explicit deny in a service control policy)" in said
-    assert "daemon's role" not in said
+    assert "daemon's IAM role" not in said
 
 
 @pytest.mark.parametrize(

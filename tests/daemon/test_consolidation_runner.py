@@ -50,7 +50,7 @@ def test_a_process_that_needs_too_much_memory_ends_and_says_so() -> None:
     done = subprocess.run([sys.executable, "-c", code], input=large, capture_output=True, cwd=SOURCE, check=False)
     assert (
         _describe_failure(done.returncode, done.stderr.decode())
-        == "memory ran out: it needs more than 512 MiB, or less was available"
+        == "memory ran out: the search needs more than 512 MiB, or less was available"
     )
 
 
@@ -167,7 +167,7 @@ def test_failed_search_is_reported_and_retried_later() -> None:
     daemon = Daemon(SearchFailed("its process was killed"))
     daemon.cycle(FLEET)
     (notice,) = daemon.cycle(FLEET).notices
-    assert "nodes in use are currently not consolidated" in notice.reason.message
+    assert "nodes that run pods are currently not consolidated" in notice.reason.message
     assert "its process was killed" in notice.reason.message
     daemon.cycle(FLEET, PAUSE_AFTER_FAILURE)
     assert daemon.asked == 2

@@ -131,7 +131,7 @@ def requirement(**fields: Json) -> dict[str, Json]:
     return {"key": "example.com/size", "operator": "In", "values": ["1"], **fields}
 
 
-RESTRICTED_TAG = "is restricted: it identifies who owns an instance"
+RESTRICTED_TAG = "is restricted: this tag identifies who owns an instance"
 
 POOL_CASES = (
     pool("spec.weight: must be 1..100", ("spec.weight", 0)),
@@ -227,7 +227,7 @@ POOL_CASES = (
     ),
     pool(
         "spec.template.metadata.labels[kubernetes.io/hostname]: kubernetes.io/hostname is restricted: "
-        "every node has its own",
+        "every node has its own hostname",
         ("spec.template.metadata.labels", {"kubernetes.io/hostname": "x"}),
     ),
     pool(
@@ -279,7 +279,7 @@ POOL_CASES = (
     pool(f"{T}.requirements[0].minValues: must be 1..50", (REQUIREMENT, requirement(minValues=0))),
     pool(
         f"{T}.requirements[0].values: capacity types are on-demand, spot and reserved; "
-        "allow at least one of them (or minValues of them)",
+        "allow at least one of them (or as many as minValues, if that is set)",
         (REQUIREMENT, requirement(key="karpenter.sh/capacity-type", values=["sport"])),
         server=False,
     ),
@@ -556,7 +556,7 @@ CLASS_CASES = (
     ),
     node_class(
         "spec.kubelet.registerWithTaints: must not be set: a node registers with the unregistered taint, and gets the "
-        "NodePool's taints later",
+        "NodePool's taints later, so set taints in the NodePool",
         ("spec.kubelet", {"registerWithTaints": []}),
         server=False,
     ),

@@ -224,7 +224,9 @@ def test_cost_script_and_replace_report_unused_commitments_and_their_end_date(te
         found = re.search(rf"{RISES} a month until 2027-02-01, then {RISES}, and from 2028-03-01 saves \$(\d+)", said)
         assert list(map(int, found.groups())) == [about(rise), about(then), about(last)]
     for said in (script, replacing):
-        assert "you pay for Reserved Instances 4 m5.xlarge (soon) until 2027-02-01, and 100% would be unused" in said
+        assert (
+            "you pay for Reserved Instances 4 m5.xlarge (soon) until 2027-02-01, and 100% of it would be unused" in said
+        )
 
 
 def test_commitment_taken_over_by_other_instances_reduces_no_savings_unless_they_are_drained(team):

@@ -98,7 +98,7 @@ def test_percentage_of_workload_replicas_is_rounded_up(spec: dict[str, Any], rep
         (
             {"podTemplateRef": {"name": "small"}, "replicas": 1_000_000},
             "ResolutionFailed",
-            "it requests capacity for 1,000,000 pods, and at most 10,000 are possible",
+            "it requests capacity for 1,000,000 pods, but Joinery supports at most 10,000",
         ),
     ],
 )

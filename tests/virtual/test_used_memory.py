@@ -288,7 +288,7 @@ def test_large_nodes_of_a_leaking_deploy_are_removed_after_the_fix_even_if_daemo
         cluster.deploy("web")
         cluster.run(20 * MINUTE)
         assert "t3.xlarge" in types(cluster)
-        assert "it now costs $" in cluster.chat.lines[-1].lower()
+        assert "the workload now costs $" in cluster.chat.lines[-1].lower()
         assert "request to" not in cluster.chat.lines[-1]
         cluster.deploy("web")
         cluster.run(10 * MINUTE)

@@ -170,7 +170,12 @@ def _as_problem(failure: _Failure, other_count: int, now: datetime) -> Problem:
 
 def _advice(error: Exception) -> str:
     if isinstance(error, AwsError):
-        return "it keeps trying; to test its AWS permissions: `joinery check`"
+        return "Joinery keeps trying; to test its AWS permissions: `joinery check`"
     if isinstance(error, KubeError):
-        return "it keeps trying; fix the cause in that error, or test its permissions with joinery check"
-    return "if the error shows nothing to fix, it is a bug in Joinery; for the details: `journalctl -u joinery`"
+        return (
+            "Joinery keeps trying; fix the cause that the error names, or test Joinery's permissions with joinery check"
+        )
+    return (
+        "if the error shows nothing that you can fix, this is a bug in Joinery; for the details: `journalctl -u "
+        "joinery`"
+    )

@@ -198,7 +198,7 @@ def check_instance_tag_key(key: str) -> str:
     if not key:
         raise validation_error("a tag's key must not be empty")
     if key in RESERVED_TAGS or key.startswith(_RESERVED_TAG_PREFIXES):
-        raise validation_error(f'"{key}" is restricted: it identifies who owns an instance')
+        raise validation_error(f'"{key}" is restricted: this tag identifies who owns an instance')
     if key.lower().startswith(_AWS_TAG_PREFIX):
         raise validation_error(f'"{key}" is restricted: EC2 reserves tags that begin with aws:')
     if len(key) > TAG_KEY_LENGTH:

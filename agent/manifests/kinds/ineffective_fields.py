@@ -37,10 +37,16 @@ def class_notes(spec: EC2NodeClassSpec, annotations: Mapping[str, str] | None = 
         notes.append(f"spec.amiFamily: {spec.family} exists only for EKS; such nodes cannot join a kubeadm cluster")
     hop_limit = spec.metadata_options.http_put_response_hop_limit
     if hop_limit > 1:
-        notes.append(f"spec.metadataOptions.httpPutResponseHopLimit: at {hop_limit}, pods can use the node's role")
+        notes.append(
+            f"spec.metadataOptions.httpPutResponseHopLimit: at {hop_limit}, pods can reach the instance metadata "
+            "service, and so use the node's IAM role"
+        )
     notes += [f"spec.userData: {note}" for note in user_data_notes(spec.family, spec.user_data or "")]
     if spec.instance_store_policy is not None and spec.family == "Custom":
-        notes.append("spec.instanceStorePolicy: userData must combine the local disks itself; Joinery plans with them")
+        notes.append(
+            "spec.instanceStorePolicy: with amiFamily Custom, userData must combine the local disks itself; Joinery "
+            "counts them as ephemeral storage"
+        )
     if note := _disk_note(spec):
         notes.append(note)
     if note := _gpu_sharing_note(annotations or {}):
@@ -70,9 +76,9 @@ def _disk_note(spec: EC2NodeClassSpec) -> str:
     if not ebs_mappings or maps_kubelet_disk:
         return ""
     return (
-        f"spec.blockDeviceMappings: none is {' or '.join(devices)}, where images of {spec.family} keep the kubelet's "
-        "directory, so these disks give pods no more space; if your image keeps it on one of them, mark that disk "
-        "rootVolume: true"
+        f"spec.blockDeviceMappings: no deviceName is {' or '.join(devices)}, where images of {spec.family} keep the "
+        "kubelet's directory, so these disks give pods no more space; if your image keeps that directory on one of "
+        "these disks, mark that disk rootVolume: true"
     )
 
 
@@ -102,7 +108,10 @@ def _key_note(requirement: PoolRequirement, path: str) -> str:
     # A key that was translated, and is not a deprecated label (``ALIASES``), can only be one of EKS Auto Mode.
     if canonical_key == key or key in ALIASES:
         return ""
-    return f"{path}: {key} is a label of EKS Auto Mode; Joinery reads it as {canonical_key}, and pods must use that"
+    return (
+        f"{path}: {key} is a label of EKS Auto Mode; Joinery reads it as {canonical_key}, and pods must select the "
+        "latter label"
+    )
 
 
 def _values_note(requirement: PoolRequirement, path: str) -> str:
@@ -117,7 +126,7 @@ def _values_note(requirement: PoolRequirement, path: str) -> str:
         return f"{path}: Windows nodes are not supported"
     if requirement.operator == "In" and requirement.key == names.TENANCY and "dedicated" in requirement.values:
         return (
-            f"{path}: dedicated instances are on-demand only, and while any runs, AWS charges $2 per hour for "
-            "the region, which plans and limits do not include"
+            f"{path}: dedicated instances are on-demand only, and while any runs, AWS charges $2 per hour for the "
+            "region, a fee that Joinery's plans and price limits do not include"
         )
     return ""

@@ -119,7 +119,8 @@ def _check_if_reserve_expression(value: object) -> object:
 
 def _reject_taints(_value: object) -> None:
     raise validation_error(
-        "must not be set: a node registers with the unregistered taint, and gets the NodePool's taints later"
+        "must not be set: a node registers with the unregistered taint, and gets the NodePool's taints later, so set "
+        "taints in the NodePool"
     )
 
 

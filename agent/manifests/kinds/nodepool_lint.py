@@ -135,12 +135,14 @@ def pool_omissions(spec: NodePoolSpec) -> Iterator[str]:
     if names.ARCH not in constrained_keys and not implies_architecture:
         yield (
             "spec.template.spec.requirements: no architecture is set, so Joinery may launch arm64 nodes, on which "
-            f"amd64-only images do not start; add {{key: {names.ARCH}, operator: In, values: [amd64]}}, or both"
+            f"amd64-only images do not start; add {{key: {names.ARCH}, operator: In, values: [amd64]}}, or list both "
+            "architectures"
         )
     if names.CAPACITY_TYPE not in constrained_keys:
         yield (
             "spec.template.spec.requirements: no capacity type is set, so Joinery launches spot instances, which EC2 "
-            f"can reclaim at any time; add {{key: {names.CAPACITY_TYPE}, operator: In, values: [on-demand]}}, or spot"
+            f"can reclaim at any time; add {{key: {names.CAPACITY_TYPE}, operator: In, values: [on-demand]}}, or list "
+            "spot to confirm this choice"
         )
 
 

@@ -73,11 +73,13 @@ def read_user_data(family: str, text: str) -> UserData:
     """
     text = unpack_user_data(text)
     if "\0" in text:
-        raise InvalidUserData("userData contains a NUL character, which scripts must not")
+        raise InvalidUserData("userData contains a NUL character, which is not allowed in a script")
     if not text:
         return UserData()
     if REMOVED_SECRET in whole_text(text):
-        raise InvalidUserData(f"userData contains {REMOVED_SECRET}, where the import left out a secret; replace it")
+        raise InvalidUserData(
+            f"userData contains {REMOVED_SECRET}, where the import left out a secret; replace this placeholder"
+        )
 
     family_format = BY_NAME[family].user_data
     if family_format == "TOML":
@@ -112,8 +114,8 @@ def _check_part(part: MimePart) -> None:
             raise InvalidUserData(f"userData: {problem}")
     elif has_join_command(part.text):
         raise InvalidUserData(
-            "userData calls kubeadm join outside a script, where there is no token; move it into a script, "
-            "which starts with #!"
+            "userData calls kubeadm join outside a script, where no bootstrap token is available; move the command "
+            "into a script, which starts with #!"
         )
     elif part.content_type == CLOUD_CONFIG:
         parse_cloud_config(part.text)  # raises if it is invalid
@@ -153,7 +155,9 @@ def user_data_notes(family: str, text: str) -> Iterator[str]:
         fix = "remove it" if is_bottlerocket else "write $BOOTSTRAP_TOKEN, which each instance reads at boot"
         yield f"it contains a join token, which expires after 24 hours by default; {fix}"
     if script_sets_host_name(content) or config_sets_host_name(text):  # the latter needs the separate parts
-        yield "it changes the hostname, but nodes are named by instance ID (setting nodeName); leave out the name"
+        yield (
+            "it changes the hostname, but nodes are named by instance ID (setting nodeName); remove the hostname change"
+        )
 
 
 def _find_eks_program(text: str) -> str | None:

@@ -87,7 +87,7 @@ def describe_unused_commitments(effect: InvoiceEffect) -> Iterator[str]:
         kind, amount, _scope = describe_commitment(commitment)
         yield (
             f"you pay for {kind} {amount} ({commitment.id}) until {format_end_date(commitment)}, and "
-            f"{percent(1 - unused.after)} would be unused instead of {percent(1 - unused.before)}"
+            f"{percent(1 - unused.after)} of it would be unused instead of {percent(1 - unused.before)}"
         )
 
 

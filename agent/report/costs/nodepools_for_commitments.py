@@ -161,8 +161,8 @@ def _limit_comment(covered: Coverage, share: float) -> str:
     if_partly_used = "the rest of " if commitment.used else ""
     vcpus = pluralize(int(covered.vcpus * share), "vCPU")
     return (
-        f"# {share:.0%} of {if_partly_used}{kind} {amount} ({commitment.id}): "
-        f"{vcpus}. Subtract them from the CPU limit on {format_end_date(commitment)}.\n"
+        f"# {share:.0%} of {if_partly_used}{kind} {amount} ({commitment.id}): {vcpus}. Subtract them from "
+        f"spec.limits.cpu on {format_end_date(commitment)}.\n"
     )
 
 

@@ -52,7 +52,8 @@ REPORT_FAILURES: Final = '[ -z "$failed" ] || { echo "These edits have failed:$f
 """The script's last line. It makes the script fail if any edit has failed."""
 _RESTART_WARNING: Final = (
     "An edit replaces a workload's pod, which loses its in-memory state and local files. Copy each edit into your "
-    "manifests: Kubernetes rejects a later probe of another type unless the same change removes this one."
+    "manifests: if you later apply a readiness probe of another type, Kubernetes rejects it unless the same change "
+    "removes the TCP probe."
 )
 _HAND_OVER_OFF_WARNING: Final = (
     "The setting handOver is off, so these edits save nothing yet. From Kubernetes 1.30 on, set handOver: true, "
@@ -60,8 +61,8 @@ _HAND_OVER_OFF_WARNING: Final = (
 )
 _PROBES_INTRODUCTION: Final = (
     "These Deployments have no readiness probe, so each blocks consolidation of its node. With a probe, "
-    "consolidation may hand a pod over on its first day. Before you add a probe by hand, make sure that the pod "
-    "listens on its port."
+    "consolidation can replace a pod that is less than a day old, and starts the new pod first. Before you add a "
+    "probe by hand, make sure that the pod listens on its port."
 )
 _OPT_INS_INTRODUCTION: Final = (
     "These Deployments block consolidation because their pods are more than a day old. The annotation lets "
@@ -174,7 +175,9 @@ def _probe_lines(
     if not pod.lacks_probe:
         # The pod has a probe, but only in an injected sidecar. A service mesh's proxy may accept connections on every
         # port, so a TCP probe would prove nothing: https://github.com/linkerd/linkerd2/issues/7777
-        return _comment(f"{workload.key} needs a custom HTTP probe: a TCP probe may reach only its sidecar.")
+        return _comment(
+            f"{workload.key} needs a custom HTTP probe: a TCP probe might test the sidecar instead of the app."
+        )
 
     service_ports: list[Manifest] = []
     for service in services_with_users(cluster, pod):

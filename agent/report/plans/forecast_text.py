@@ -66,8 +66,8 @@ def render(
     if unknown:
         what = "what else" if lines else "what"
         lines.append(
-            f"Cannot tell {what} the edits change: their {' and '.join(unknown)} were not "
-            "looked up. Every node that no longer matches them will be replaced."
+            f"Cannot tell {what} the edits change: their {' and '.join(unknown)} were not looked up. Every node that "
+            "no longer matches the edited manifests will be replaced."
         )
     return "\n".join(lines) + "\n"
 

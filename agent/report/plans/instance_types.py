@@ -96,7 +96,7 @@ def _why_not_launchable(
     ``type_label_keys`` has every label key that any instance type has.
     """
     if instance_type.allocatable.has_negative_amount:
-        return "the kubelet would reserve more than it has"
+        return "the kubelet would reserve more than the instance type has"
 
     offerings = _reachable_offerings(instance_type, node_class)
     if node_class is not None:
@@ -128,10 +128,10 @@ def _why_pool_excludes(
             continue
         may_be_absent = allowed_values.absent
         if key not in labels.by_key and not may_be_absent:
-            return f"the NodePool requires {_requirements_text(requirements)}, but it has no such label"
+            return f"the NodePool requires {_requirements_text(requirements)}, but this type has no such label"
         if not labels.get(key).intersects(allowed_values):
             actual_values = ", ".join(sorted(labels.get(key).listed_values()))
-            return f"the NodePool requires {_requirements_text(requirements)}, but it is {actual_values}"
+            return f"the NodePool requires {_requirements_text(requirements)}, but this type has {actual_values}"
 
     if not _allowed_offerings(requirements_by_key, offerings):
         required = _requirements_text(_offering_requirements(requirements_by_key))

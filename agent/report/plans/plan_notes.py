@@ -40,7 +40,7 @@ def bundled_price_notes(shipped: BundledInstanceTypes, pools: Iterable[NodePool]
     accuracy = "exact for on-demand" if table.exact else "not exact"
     yield (
         f"using the instance types and prices that come with Joinery ({table.source}; {table.date}; {accuracy}), with "
-        "spot at the on-demand price, its maximum; to use others: --catalog"
+        "spot priced as on-demand, which is the most that spot can cost; to use others: --catalog"
     )
     if shipped.assumed:
         yield f"no zones are specified, so {', '.join(shipped.zones)} are assumed"
@@ -111,7 +111,7 @@ def _pod_memory_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
 
     node_memory = node_memory_by_pod(snapshot, plan.placements, plan.launches)
     if message := describe_limit_above_node_memory(snapshot.pods, node_memory):
-        yield f"{message}; nodes are chosen by requests, so raise its request or lower its limit"
+        yield f"{message}; nodes are chosen by requests, so raise the container's memory request or lower its limit"
 
 
 def _reserved_memory_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
@@ -122,7 +122,7 @@ def _reserved_memory_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
     if class_names:
         yield (
             f"EC2NodeClass {', '.join(class_names)} reserves no memory for the system, so a full node may hang; add "
-            f"spec.kubelet.systemReserved: {{memory: {SYSTEM_MEMORY_MIB}Mi}}, which replaces its nodes"
+            f"spec.kubelet.systemReserved: {{memory: {SYSTEM_MEMORY_MIB}Mi}} (this change replaces the existing nodes)"
         )
 
 

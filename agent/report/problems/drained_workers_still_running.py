@@ -121,9 +121,9 @@ def find_uncordoned_worker_problems(snapshot: Snapshot) -> Iterator[Problem]:
         if is_uncordoned_after_drain(node) and node.ready == "True":
             title = f"node {node.name} is no longer safe to terminate"
             message = (
-                f"{title}; it was uncordoned after Joinery had drained it, so pods can run there again; "
-                f"to drain it again: `joinery replace {shell_quote(node.name)}`; "
-                f"to keep it, and clear this warning: `joinery replace --undo {shell_quote(node.name)}`"
+                f"{title}; the node was uncordoned after Joinery's drain, so pods can run there again; to drain it "
+                f"again: `joinery replace {shell_quote(node.name)}`; to keep it, and clear this warning: `joinery "
+                f"replace --undo {shell_quote(node.name)}`"
             )
             yield Problem("Node", node.name, "WorkerUncordoned", message, title)
 

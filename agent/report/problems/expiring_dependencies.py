@@ -24,7 +24,9 @@ def certificate_expiry_problem(expires_at: datetime, now: datetime) -> Problem |
         return None
     verb = "ends" if expires_at > now else "ended"
     title = f"the API server's certificate {verb} on {expires_at:%Y-%m-%d}"
-    message = f"{title}; without it, no node or program can reach the cluster; {RENEW_CERTIFICATES_ADVICE}"
+    message = (
+        f"{title}; without a valid certificate, no node or program can reach the cluster; {RENEW_CERTIFICATES_ADVICE}"
+    )
     return Problem("Cluster", "kube-apiserver", "CertificateExpiring", message, title)
 
 
@@ -32,7 +34,7 @@ def selector_not_found_problem(node_class: str, missing_ids: Sequence[str]) -> P
     """Return the problem that an EC2NodeClass selects subnets or security groups by IDs that EC2 does not find."""
     title = f"EC2NodeClass {node_class} names {', '.join(missing_ids)}, which EC2 cannot find"
     message = (
-        f"{title}; its nodes are launched with its other subnets and security groups; to correct its selector terms, "
+        f"{title}; nodes are launched with the remaining subnets and security groups; to correct the selector terms, "
         f"{advise_editing_manifest('EC2NodeClass', node_class)}"
     )
     return Problem("EC2NodeClass", node_class, "SelectorNotFound", message, title)

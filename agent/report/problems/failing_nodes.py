@@ -62,9 +62,9 @@ def _disk_or_pid_eviction_problems(cluster: ClusterState, plan: Plan) -> Iterato
     node_names = {eviction.node for eviction in evictions}
     title = f"pods {verb} on {format_node_and_others(latest.node, len(node_names) - 1)}"
     details = (
-        f"kubelets have evicted {pluralize(len(evictions), 'pod')} since {format_clock_time(first_at, now)} UTC, "
-        f"last {latest.pod} with {quote_output(latest.message)}; {_eviction_advice(cluster, latest)}; to see them: "
-        "`kubectl get events -A --field-selector reason=Evicted,source=kubelet`"
+        f"kubelets have evicted {pluralize(len(evictions), 'pod')} since {format_clock_time(first_at, now)} UTC, most "
+        f"recently {latest.pod} with {quote_output(latest.message)}; {_eviction_advice(cluster, latest)}; to see the "
+        "evictions: `kubectl get events -A --field-selector reason=Evicted,source=kubelet`"
     )
     yield build_node_problem(cluster, latest.node, title, details, topic="evictions")
 
@@ -118,9 +118,10 @@ def _daemonset_problem(cluster: ClusterState, pod: Pod, node_name: str, other_no
     namespace = pod.meta.namespace
     title = f"DaemonSet {namespace}/{daemonset} does not fit on {format_node_and_others(node_name, other_node_count)}"
     details = (
-        f"the scheduler says of {pod.key}: {quote_output(pod.unschedulable_message)}; new nodes are sized for it, but "
-        "full ones are not replaced for it; give it a priorityClassName above that of other pods, which are then "
-        f"preempted and get a new node: `kubectl edit daemonset -n {shell_quote(namespace)} {shell_quote(daemonset)}`"
+        f"the scheduler cannot place pod {pod.key}: {quote_output(pod.unschedulable_message)}; Joinery sizes new "
+        "nodes for the DaemonSet, but does not replace nodes that are already full; give the DaemonSet a higher "
+        "priority (priorityClassName), so that it preempts other pods, which then get a new node: `kubectl edit "
+        f"daemonset -n {shell_quote(namespace)} {shell_quote(daemonset)}`"
     )
     return build_node_problem(cluster, node_name, title, details, topic=f"no room/{namespace}/{daemonset}")
 

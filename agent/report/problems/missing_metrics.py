@@ -27,8 +27,8 @@ def metrics_denied_problem() -> Problem:
     """Return the problem that the daemon lacks the RBAC permission to read the metrics API."""
     title = "the daemon lacks permission to read pod metrics"
     message = (
-        f"{title}; the API server denies it the metrics API, so pods may use more memory than Joinery plans for them; "
-        "to grant the permission: `joinery install`"
+        f"{title}; without the metrics API, Joinery cannot detect pods that use more memory than they request; to "
+        "grant the permission: `joinery install`"
     )
     return Problem("Cluster", "metrics", "MetricsDenied", message, title)
 

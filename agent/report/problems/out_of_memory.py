@@ -189,10 +189,10 @@ def _request_advice(culprit: _PodMemory, recommendation: LowRequest | None) -> s
         advised_mib = recommendation.advised_mib
     elif culprit.workload.startswith("DaemonSet ") and not culprit.limit_bytes:
         return (
-            f"a pod of {culprit.workload} used {used_mib}Mi and requests {request}; set a memory limit, because a "
-            "request of that size would reserve that memory on every node"
+            f"a pod of {culprit.workload} used {used_mib}Mi and requests {request}; set a memory limit rather than a "
+            "request of that size, which would reserve that memory on every node"
         )
-    or_more = "" if culprit.is_exact else " or more, since that was only the last reading before the kill"
+    or_more = "" if culprit.is_exact else " or more, since usage may have grown after the last measurement"
     return (
         f"a pod of {culprit.workload} used {used_mib}Mi and requests {request}, so set its memory request to "
         f"{advised_mib}Mi{or_more}"
@@ -204,13 +204,13 @@ def _leak_advice(culprit: _PodMemory, prices: Mapping[ClaimName, float]) -> str:
     per_hour = sum(prices.values())
     nodes = pluralize(len(prices), "launched node")
     if not prices:
-        cost = "no node is currently launched for it"
+        cost = "no node is currently launched for this workload"
     elif not per_hour:
-        cost = f"it now has {nodes}, at an unknown price"
+        cost = f"the workload now has {nodes}, at an unknown price"
     else:
         more_than = "" if all(prices.values()) else "more than "
         per_month = per_hour * HOURS_PER_MONTH
-        cost = f"it now costs {more_than}{usd(per_hour)} an hour, or ${per_month:,.0f} a month, for {nodes}"
+        cost = f"the workload now costs {more_than}{usd(per_hour)} an hour, or ${per_month:,.0f} a month, for {nodes}"
     return f"{describe_leak(culprit.workload)}; one of its pods used {culprit.used_bytes // MIB}Mi; {cost}; {LEAK_FIX}"
 
 

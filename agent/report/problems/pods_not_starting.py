@@ -252,10 +252,13 @@ def _cause_and_advice(cluster: ClusterState, failing: _FailingPod) -> str:
     pool_name = pool_name_of_node(cluster, failing.node_name)
     if pool_name and pool_name != pool_name_of_node(cluster, failing.working_node):
         return (
-            f"{cause}; give the nodes of NodePool {pool_name} what that node has (architecture, sysctls, permissions, "
-            "security groups), or keep the pod off them with a nodeSelector"
+            f"{cause}; give the nodes of NodePool {pool_name} what the working node has (architecture, sysctls, "
+            "permissions, security groups), or keep the pod off that NodePool with a nodeSelector"
         )
-    return f"{cause}; fix the node, or drain it: `kubectl drain --ignore-daemonsets {shell_quote(failing.node_name)}`"
+    return (
+        f"{cause}; fix node {failing.node_name}, or drain it: `kubectl drain --ignore-daemonsets "
+        f"{shell_quote(failing.node_name)}`"
+    )
 
 
 def _image_pull_advice(failing: _FailingPod) -> str:

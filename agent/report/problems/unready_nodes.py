@@ -106,10 +106,10 @@ def _control_plane_problem(cluster: ClusterState, node: Node) -> Problem:
     ready_count = sum(member.ready == "True" for member in control_plane)
     title = f"control-plane node {node.name} is not ready"
     message = (
-        f"{title}; this has lasted {_format_unready_time(cluster, node)}, and leaves "
-        f"{ready_count} of {pluralize(len(control_plane), 'control-plane node')} ready; "
-        "Joinery does not repair it, so restart or replace its instance; "
-        f"to see its last report: `kubectl describe node {shell_quote(node.name)}`"
+        f"{title}; this has lasted {_format_unready_time(cluster, node)}, and leaves {ready_count} of "
+        f"{pluralize(len(control_plane), 'control-plane node')} ready; Joinery does not repair control-plane nodes, "
+        "so restart or replace the instance; to see the node's last status: `kubectl describe node "
+        f"{shell_quote(node.name)}`"
     )
     return Problem("Node", node.name, "ControlPlaneNotReady", message, title)
 
@@ -192,7 +192,7 @@ def _repair_outlook(cluster: ClusterState, claim: NodeClaim, node: Node) -> str:
     # Asks whether the pool's budgets would allow even a single disruption when the repair is due.
     allowed, budget = allowed_disruptions(pool, node_health.UNHEALTHY, max(due_at, now), total=1, used_count=0)
     if not allowed:
-        return f"it is not repaired while {budget}"
+        return f"the node is not repaired while {budget}"
     if circuit_breaker := cluster.once(tripped_circuit_breakers).get(pool.name):
         return circuit_breaker.message
     return f"its repair is due at {format_clock_time(due_at, now)} UTC" if due_at > now else ""

@@ -108,7 +108,9 @@ def _removal_lines(periods: tuple[DryRunPeriod, ...]) -> list[str]:
     """Return lines that list the nodes that would have been removed, and what keeping them cost."""
     if not periods:
         return ["Joinery would not have removed any nodes."]
-    lines = [f"Joinery would have removed {pluralize(len(periods), 'node')}, which cost {_total_cost(periods)} since:"]
+    lines = [
+        f"Joinery would have removed {pluralize(len(periods), 'node')}, which cost {_total_cost(periods)} since then:"
+    ]
     for period in periods:
         removal = period.what
         assert isinstance(removal, DryRunRemoval)

@@ -66,7 +66,7 @@ def format_headroom_lines(baseline: ReplayResult, proposals: Sequence[HeadroomPr
 
     source = "the measured" if baseline.start_times.is_measured else "an estimated"
     yield (
-        f"  With {source} {format_duration(baseline.start_times.default_seconds)} for a new node, "
+        f"  With {source} {format_duration(baseline.start_times.default_seconds)} to start a new node, "
         f"{baseline.wait_stats}."
     )
     never_scheduled = sum(1 for arrival in baseline.arrivals if arrival.pool is None)
@@ -75,7 +75,7 @@ def format_headroom_lines(baseline: ReplayResult, proposals: Sequence[HeadroomPr
         yield f"  {pods} got no node at all, which headroom does not change; see `joinery pending`."
 
     if not proposals:
-        yield "No NodePool's pods often wait for a new node, so no headroom is proposed."
+        yield "Pods rarely wait for a new node in any NodePool, so no headroom is proposed."
         return
     for proposal in proposals:
         yield ""

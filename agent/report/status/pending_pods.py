@@ -190,7 +190,7 @@ def _state_without_leader(decisions: _Decisions, placement: Placement) -> _PodSt
     if placement.launch is not None:
         outlook = f"a leader would launch a node for it: {decisions.launch_descriptions[placement.launch]}"
     else:
-        outlook = f"it fits on {placement.claim}, which needs a leader to join"
+        outlook = f"it fits on {placement.claim}, which cannot join the cluster until a daemon is the leader"
     return _PodState("Waiting", f"{decisions.no_leader_message}; {outlook}")
 
 

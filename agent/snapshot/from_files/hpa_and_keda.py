@@ -134,7 +134,9 @@ def _summary_note(workload_count: int, *, peak: bool) -> ManifestNote:
     if peak:
         how_counted = "at its maximum"
     else:
-        how_counted = "with the replicas in its file, within its autoscaler's bounds; --peak shows what the maxima cost"
+        how_counted = (
+            "with the replicas in its file, within its autoscaler's bounds; --peak shows the cost at maximum replicas"
+        )
     message = f"of {pluralize(workload_count, 'autoscaled workload')}, each is planned {how_counted}"
     return ManifestNote(source="", kind="", name="", path="", message=message)
 

@@ -293,10 +293,12 @@ def _assumption_notes(old: Mapping[str, Any], edit: YamlDocument) -> Iterator[Ma
         return
     for field, resources in _EC2_SELECTORS.items():
         if _spec_changed(old, edit.obj, field):
-            message = f"only EC2 knows which {resources} match, so the plan assumes the current ones"
+            message = (
+                f"only EC2 knows which {resources} match the edited selector, so the plan assumes the current ones"
+            )
             yield ManifestNote(edit.source, edit.kind, edit.name, f"spec.{field}", message)
     if _spec_changed(old, edit.obj, *_AMI_FIELDS):
-        message = "the plan assumes that its images differ from the current ones"
+        message = "the plan assumes that the edit selects images that differ from the current ones"
         yield ManifestNote(edit.source, edit.kind, edit.name, "spec.amiSelectorTerms", message)
 
 

@@ -123,17 +123,18 @@ def record_of(tmp_path, *entries):
     [
         pytest.param(
             [HistoryLine(at(-3600)), HistoryLine(NOW, down_since=at(-3600))],
-            "has a gap from 11-25 11:00:00 to 11-25 12:00:00: its host's daemon was restarted or down, and another may",
+            "has a gap from 11-25 11:00:00 to 11-25 12:00:00: the daemon on the recording host was restarted or down, "
+            "and another daemon may",
             id="the host was down",
         ),
         pytest.param(
             [HistoryLine(at(-5)), HistoryLine(NOW, down_since=at(-5))],
-            "has a gap from 11-25 11:59:55 to 11-25 12:00:00: its host's daemon was restarted",
+            "has a gap from 11-25 11:59:55 to 11-25 12:00:00: the daemon on the recording host was restarted",
             id="the daemon was killed before it wrote a line",
         ),
         pytest.param(
             [HistoryLine(at(-3600)), HistoryLine(NOW)],
-            "has a gap from 11-25 11:00:00 to 11-25 12:00:00: its host's daemon wrote nothing",
+            "has a gap from 11-25 11:00:00 to 11-25 12:00:00: the daemon on the recording host wrote nothing",
             id="the disk was full",
         ),
         pytest.param([HistoryLine(at(-1200))], "ends at 11-25 11:40:00: ", id="the disk is still full"),

@@ -60,7 +60,7 @@ def test_an_autoscaler_bounds_the_replicas_and_the_peak_is_its_maximum(
 ) -> None:
     plan, [note] = planned(tmp_path, [WEB, autoscaler], *options, "--set", "launchesPerMinute=100")
     assert len(plan["placements"]) == pods
-    assert ("at its maximum" if options else "--peak shows what the maxima cost") in note
+    assert ("at its maximum" if options else "--peak shows the cost at maximum replicas") in note
 
 
 @pytest.mark.parametrize(

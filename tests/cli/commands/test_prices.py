@@ -46,7 +46,7 @@ def test_printed_pool_is_filled_to_its_share_before_other_pools_launch(world, tm
     instances = [reserved("ri-1", "m5.xlarge", 6), reserved("ri-2", "m5.2xlarge", 1)]
     done = prices(world, "-f", GENERAL, "--share", "50%", instances=instances)
     assert (
-        "# 50% of Reserved Instances 6 m5.xlarge (ri-1): 12 vCPUs. Subtract them from the CPU limit on 2028-03-01."
+        "# 50% of Reserved Instances 6 m5.xlarge (ri-1): 12 vCPUs. Subtract them from spec.limits.cpu on 2028-03-01."
         in done.stdout
     )
     paid, pods = tmp_path / "paid.yaml", tmp_path / "pods.yaml"

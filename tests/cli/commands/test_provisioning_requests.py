@@ -62,7 +62,7 @@ def test_a_request_is_explained() -> None:
     ("edit", "said"),
     [
         (("spec.podSets.0.podTemplateRef.name", "other"), "Refused, there is no PodTemplate default/other"),
-        (("spec.podSets.0.count", 10_001), "Refused, it asks for 10,001 pods, and at most 10,000 are possible"),
+        (("spec.podSets.0.count", 10_001), "Refused, it asks for 10,001 pods, but Joinery supports at most 10,000"),
         (("spec.parameters", {"ValidUntilSeconds": "1h"}), 'must be a number of seconds, not "1h"'),
         (("spec.parameters", {"processorInstance": "theirs"}), "Ignored, it is meant for another autoscaler"),
         (("spec.provisioningClassName", "queued-provisioning.gke.io"), "Ignored, it is meant for another autoscaler"),

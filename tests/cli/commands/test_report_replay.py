@@ -128,7 +128,7 @@ def test_replay_uses_measured_boot_times_even_after_those_nodes_are_deleted(ramp
 
     said = CliRunner().invoke(report, given).stdout
 
-    assert "With the measured 37s for a new node, 18 of 18 new pods waited for a node, 37s on average" in said
+    assert "With the measured 37s to start a new node, 18 of 18 new pods waited for a node, 37s on average" in said
     assert {"bootSeconds": 37, "bootIsMeasured": True}.items() <= asked(*given)["headroom"].items()
     assert asked(*given, "--with", pools)["with"]["waits"]["longestSeconds"] == 37
 
@@ -138,7 +138,7 @@ def test_the_proposed_annotation_can_be_copied_and_ends_the_waits(ramp: str, tmp
     plain = pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "10m"})
     given = ["--record", ramp, "-f", written(tmp_path, "now.json", plain)]
     said = CliRunner().invoke(report, given).stdout
-    assert "With an estimated 1m for a new node, 18 of 18 new pods waited for a node, 1m on average" in said
+    assert "With an estimated 1m to start a new node, 18 of 18 new pods waited for a node, 1m on average" in said
     [copied] = [yaml.safe_load(part) for part in said.split("\n\n") if part.startswith("metadata:")]
     edit = written(tmp_path, "edit.json", plain | {"metadata": plain["metadata"] | copied["metadata"]})
 

@@ -43,7 +43,10 @@ def test_the_message_names_the_cost_of_the_leaks_node_and_advises_a_limit_but_no
     (trouble,) = told(cluster)
     hourly = price_of(ClusterState.of(cluster), cluster.claims[1]) / 1e9
     assert trouble.title.endswith(f"probably from a leak in {WEB}")
-    assert f"it now costs ${hourly:.3f} an hour, or ${hourly * 730:.0f} a month, for 1 launched node" in trouble.message
+    assert (
+        f"workload now costs ${hourly:.3f} an hour, or ${hourly * 730:.0f} a month, for 1 launched node"
+        in trouble.message
+    )
     assert trouble.wasted_per_hour == hourly > 0
     assert "set a memory limit" in trouble.message
     assert "request to" not in trouble.message

@@ -185,7 +185,7 @@ def test_oom_killed_replicas_that_shared_a_node_get_no_larger_node():
 def test_two_oom_kills_between_metric_readings_launch_no_node():
     cluster = killed_twice(seconds=30)
     assert not decide(cluster).launches
-    assert "request to 1888Mi or more, since that was only the last reading" in message(cluster)
+    assert "request to 1888Mi or more, since usage may have grown" in message(cluster)
 
 
 def test_oom_killed_pod_is_evicted_only_once_its_old_node_is_tainted():

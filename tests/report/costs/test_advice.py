@@ -113,7 +113,7 @@ def test_no_savings_are_predicted_for_nodes_that_joinery_would_not_replace():
 
     assert steps(held)["spot"].saving == steps(own_report(pods[0]))["spot"].saving < steps(free)["spot"].saving
     assert steps(held)["close"].saving == steps(free)["close"].saving, "closing takes single replicas down"
-    assert "blocked for 2 nodes, so no cheaper node is counted" in "\n".join(screen_of(held))
+    assert "blocked for 2 nodes, so no saving is counted there" in "\n".join(screen_of(held))
     for never in ({"consolidation_policy": "WhenEmpty"}, {"consolidate_after_seconds": None}):
         assert steps(own_report(*pods, of_pool=never)).keys() == {"first", "close"}
     assert steps(own_report(*pods, of_pool={"budgets": (DisruptionBudget(nodes="0"),)})).keys() == {"first"}
@@ -470,8 +470,10 @@ def test_suspected_data_is_also_shown_for_the_worker_that_remains_for_other_pods
     report = team.report()
     text = " ".join(screen_of(report))
 
-    needed, spare = re.findall(r"On \w(, which may be removable if you keep a worker above)?:.*?-n shop (\w+) ", text)
-    assert (needed[0], spare[0]) == ("", ", which may be removable if you keep a worker above")
+    needed, spare = re.findall(
+        r"On \w(, which may be removable if you keep a worker listed above)?:.*?-n shop (\w+) ", text
+    )
+    assert (needed[0], spare[0]) == ("", ", which may be removable if you keep a worker listed above")
     assert {needed[1], spare[1]} == {"cart", "sessions"}
     assert list(advice_json.document(report)["heldBackByData"]["workloads"]) == [f"Deployment shop/{needed[1]}"]
 

@@ -21,7 +21,10 @@ def told(own: NodePool) -> str:
 def test_invalid_time_zone_blocks_disruption_and_is_reported() -> None:
     lost = meta("workers", annotations={names.TIME_ZONE: "Nowhere/City"})
     said = told(pool(meta=lost, budgets=(DisruptionBudget("0", "0 9 * * *", 3600),)))
-    assert "  0: nodes: 0: the schedule 0 9 * * * or the time zone Nowhere/City is not valid, so it allows none" in said
+    assert (
+        "  0: nodes: 0: the schedule 0 9 * * * or the time zone Nowhere/City is not valid, "
+        "so this budget allows no disruptions" in said
+    )
     assert "Empty, Drifted, Underutilized: 0 (budget 0 of NodePool workers has an invalid schedule" in said
 
 

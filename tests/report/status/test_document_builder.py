@@ -218,7 +218,7 @@ def test_protected_mode_is_reported_with_time_of_next_trial_launch() -> None:
     assert fleet.trouble[0].code == "ProtectedMode"
     assert "next trial launch is at 12:07 UTC; to see why they fail: `joinery logs" in fleet.pools[0].trouble
     _, _, later = drawn(snapshot(pools=(stuck,), now=NOW + timedelta(minutes=8)))
-    assert "one node at a time is tried" in later.pools[0].trouble
+    assert "Joinery launches one trial node at a time" in later.pools[0].trouble
 
 
 def test_plan_lists_nodes_with_a_disruption_blocker_but_not_well_packed_nodes() -> None:
