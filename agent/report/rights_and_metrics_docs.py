@@ -17,8 +17,28 @@ from agent.kube.installation import rbac
 from agent.manifests.generators.write_or_check import ROOT, write_or_check
 from agent.report.serving.metrics import PER_NODE_PREFIX, MetricDescription, describe_metrics
 
-_TEMPLATE_VARIABLE: Final = re.compile(r"\{\{ \$(?:labels\.)?(\w+).*?\}\}")
-"""Matches a Prometheus template such as ``{{ $value }}`` or ``{{ $labels.code }}``. The group is its name."""
+_ALERT_CONDITIONS: Final = {
+    'max by (code) (joinery_trouble{code!="NodeAwaitsRepair"})': (
+        "A problem needs your action. The label `code` has its [problem code](problems.md)."
+    ),
+    "max(joinery_cycle_age_seconds) > 60 or absent(joinery_cycle_age_seconds)": (
+        "A daemon has not evaluated the cluster for a minute, or no daemon can be scraped."
+    ),
+    "sum(joinery_leader) < 1": "No daemon is the leader.",
+    "max(joinery_bootstrap_token_expiry_timestamp_seconds) - time() < 1800": (
+        "The bootstrap token for `kubeadm join` expires within 30 minutes."
+    ),
+    "joinery_nodepools_failed_joins >= 2": "Two consecutive instances of a NodePool failed to join.",
+    "joinery_pods_longest_pending_seconds > 600": "A pod has waited over ten minutes for a node.",
+    'joinery_nodes_longest_draining_seconds > 1800 and on () joinery_trouble{code="FailedDraining"}': (
+        "A drain has lasted over 30 minutes, and Joinery reports a stuck drain."
+    ),
+    "max by (workload) (joinery_cost_jump_dollars_per_hour)": (
+        "The hourly cost is over twice its eight-day peak, and at least $2 above it."
+    ),
+    "max(joinery_paused) == 1": "`joinery pause` is in effect.",
+}
+"""Each alert's condition in words. The key is its expression, so that changing a rule without its text is an error."""
 
 _METRIC_SECTIONS: Final = {
     "Cost": re.compile(r"dollars|unpriced"),
@@ -35,10 +55,14 @@ _PERMISSIONS_PAGE: Final = """\
 # Kubernetes permissions
 
 `joinery install` grants these RBAC permissions to the ServiceAccount of Joinery's daemon. **Treat that account as
-cluster-admin,** as [Security](../operate/security.md) explains. Names in parentheses restrict a rule to those objects.
+cluster-admin,** because it can delete any pod, admit nodes, and read every Secret in `kube-system`. Names in
+parentheses restrict a rule to those objects.
 
-On Kubernetes 1.30 or later, two admission policies narrow the write access: `joinery-secrets` allows only bootstrap
-token Secrets, and `joinery-pods` limits changes to pods. In a *hand-over*, a pod serves until its replacement is ready.
+On Kubernetes 1.30 or later, two admission policies narrow the write access:
+
+* `joinery-secrets` lets the daemon write no Secrets except bootstrap tokens.
+* `joinery-pods` lets it patch pods only to set `status.nominatedNodeName`, or for a *hand-over*: detaching a pod from
+  its ReplicaSet, so that the pod keeps serving while its replacement starts.
 
 {rights}"""
 _METRICS_PAGE: Final = """\
@@ -47,29 +71,32 @@ _METRICS_PAGE: Final = """\
 
 # Metrics and alerts
 
-This page lists Joinery's Prometheus alerts and metrics. [Monitoring](../operate/monitoring.md#prometheus) shows how to
-scrape them.
+Joinery's daemon runs on each control plane node, and serves
+[Prometheus metrics](../operate/monitoring.md#prometheus) on port 9845. Only the active daemon (the *leader*) reports
+nodes, pods and costs, so summing those over all daemons counts nothing twice.
 
 ## Alerts
 
-[alerts.yaml](../../monitoring/alerts.yaml) has these rules, whose messages also say what to do. The group
-`joinery-details` overlaps with `JoineryTrouble`, so omit that group if you want only one alert for each problem.
+[alerts.yaml](../../monitoring/alerts.yaml) defines these alerts. Each fires once its condition has held for the time
+under "For". The last seven form the rule group `joinery-details`, and overlap with `JoineryTrouble`. Omit that group to
+get one alert per problem.
 
-| Alert | Meaning | Group | Severity | Fires when |
-|---|---|---|---|---|
+| Alert | Condition | For | Severity |
+|---|---|---|---|
 {alerts}
 
 ## Metrics
 
-Each control plane node runs a daemon, but only the active one (the *leader*) reports on the cluster, so you can sum
-over all daemons. For nodes that Joinery did not launch, the label `nodepool` is `N/A`.
+A *NodePool* defines which nodes Joinery may launch. For nodes that Joinery did not launch, the label `nodepool` is
+`N/A`. A *NodeClaim* is Joinery's record of one launch. To *disrupt* a node is to drain and terminate it, for a `reason`
+such as `empty`, `underutilized` or `drifted` (outdated).
 
 {metrics}
 
 ## For Karpenter's dashboards
 
-With `metricsPrefix: karpenter`, all names begin with `karpenter_`. The following metrics are then added, or get more
-labels.
+The setting `metricsPrefix: karpenter` renames every metric from `joinery_…` to `karpenter_…`. It also adds the label
+`node` to `karpenter_pods_state`, and adds these metrics:
 
 {per_node}
 """
@@ -77,12 +104,9 @@ labels.
 
 def generate_pages() -> dict[Path, str]:
     """Return the content of both pages, by path."""
-    # With Karpenter's prefix, the daemon serves more. That table lists only what differs beyond the name.
     default_metrics = describe_metrics("joinery")
-    only_renamed = {
-        metric._replace(name=metric.name.replace("joinery", PER_NODE_PREFIX, 1)) for metric in default_metrics
-    }
-    karpenter_metrics = set(describe_metrics(PER_NODE_PREFIX)) - only_renamed
+    renamed = {metric.name.replace("joinery", PER_NODE_PREFIX, 1) for metric in default_metrics}
+    karpenter_metrics = [metric for metric in describe_metrics(PER_NODE_PREFIX) if metric.name not in renamed]
 
     permissions_page = _PERMISSIONS_PAGE.format(rights=rbac.render_markdown_tables(rbac.grants(hand_over=True)))
     metrics_page = _METRICS_PAGE.format(
@@ -114,13 +138,11 @@ def _metric_table(metrics: Iterable[MetricDescription]) -> str:
 
 
 def _alert_rows(rules_path: Path) -> Iterator[str]:
-    """Yield a table row for each alert in a file of Prometheus rules. ``{{ $value }}`` is shown as VALUE."""
+    """Yield a table row for each alert in a file of Prometheus rules."""
     for group in yaml.safe_load(rules_path.read_text("utf-8"))["groups"]:
         for rule in group["rules"]:
-            summary = _TEMPLATE_VARIABLE.sub(lambda match: match[1].upper(), rule["annotations"]["summary"])
-            condition = f"`{rule['expr']}` for {rule['for']}"
-            severity = rule["labels"]["severity"]
-            yield f"| `{rule['alert']}` | {summary}. | {group['name']} | {severity} | {condition} |"
+            condition = _ALERT_CONDITIONS[rule["expr"]]
+            yield f"| `{rule['alert']}` | {condition} | {rule['for']} | {rule['labels']['severity']} |"
 
 
 if __name__ == "__main__":
