@@ -36,10 +36,10 @@ spec:
             properties:
               provisioningStrategy:
                 default: buffer.x-k8s.io/active-capacity
-                description: How capacity is reserved; empty means the default. Joinery ignores buffers with any other strategy.
+                description: Leave this unset. Joinery ignores a buffer with another strategy.
                 type: string
               podTemplateRef:
-                description: PodTemplate that describes the pods. Exactly one of this and scalableRef must be set.
+                description: A PodTemplate that describes the future pods. Also set `replicas` or `limits`.
                 properties:
                   name:
                     description: Its name.
@@ -49,15 +49,15 @@ spec:
                 - name
                 type: object
               scalableRef:
-                description: Workload to reserve capacity for.
+                description: A workload whose pods to reserve capacity for. Set either this or `podTemplateRef`.
                 properties:
                   apiGroup:
                     description: Its API group. Not needed for built-in kinds.
                     type: string
                   kind:
-                    description: Deployment, StatefulSet, ReplicaSet, ReplicationController, Job, or any kind with a scale
-                      subresource. For such a kind, one pod must exist as a template, and the ServiceAccount joinery needs
-                      permission to get that subresource.
+                    description: '`Deployment`, `StatefulSet`, `ReplicaSet`, `ReplicationController`, `Job`, or a custom kind.
+                      A custom kind needs an existing pod to copy, and a `scale` subresource that the ServiceAccount `joinery`
+                      may `get`.'
                     pattern: ^[\s\S]+$
                     type: string
                   name:
@@ -72,14 +72,15 @@ spec:
                 maximum: 2147483647
                 minimum: 0
                 type: integer
-                description: Number of pods. No capacity is reserved for pods that the namespace's ResourceQuota would reject.
+                description: Number of pods to reserve capacity for. Joinery leaves out those that the namespace's ResourceQuota
+                  would reject.
                 format: int32
               percentage:
                 maximum: 2147483647
                 minimum: 0
                 type: integer
-                description: Number of pods, as a percentage of the workload's replicas (a Job's parallelism), rounded up.
-                  If replicas is set too, the larger number wins.
+                description: The same number, as a percentage of the workload's replicas or a Job's `parallelism`, rounded
+                  up. If you also set `replicas`, the larger number applies.
                 format: int32
               limits:
                 additionalProperties:
@@ -88,8 +89,8 @@ spec:
                   - type: string
                   pattern: ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                   x-kubernetes-int-or-string: true
-                description: Limits on the pods' total requests. Without replicas and percentage, capacity is reserved for
-                  as many pods as this allows.
+                description: 'Caps the total requests of those pods, such as `{cpu: "4"}`. Without `replicas` and `percentage`,
+                  Joinery reserves this whole amount, in whole pods.'
                 type: object
             type: object
             x-kubernetes-validations:
@@ -124,8 +125,7 @@ spec:
                 type: string
                 description: Strategy in use.
               conditions:
-                description: 'ReadyForProvisioning: whether the pods are known. Provisioning: whether nodes have capacity
-                  for all of them.'
+                description: Whether the capacity is available.
                 items:
                   description: A standard Kubernetes status condition.
                   properties:

@@ -36,12 +36,12 @@ spec:
             description: The pods that need capacity.
             properties:
               podSets:
-                description: The pods that start together.
+                description: The job's pods, in groups of identical pods.
                 items:
                   description: A set of identical pods.
                   properties:
                     podTemplateRef:
-                      description: PodTemplate that describes the pods.
+                      description: A PodTemplate in the same namespace that describes the group's pods.
                       properties:
                         name:
                           description: Its name.
@@ -52,7 +52,7 @@ spec:
                       - name
                       type: object
                     count:
-                      description: How many pods.
+                      description: Number of pods in the group.
                       format: int32
                       maximum: 2147483647
                       minimum: 1
@@ -65,8 +65,7 @@ spec:
                 minItems: 1
                 type: array
               provisioningClassName:
-                description: best-effort-atomic-scale-up.autoscaling.x-k8s.io launches all missing nodes or none. check-capacity.autoscaling.x-k8s.io
-                  only looks for free capacity on ready nodes. Joinery ignores any other class.
+                description: The class. Joinery handles only `best-effort-atomic-scale-up.autoscaling.x-k8s.io` and `check-capacity.autoscaling.x-k8s.io`.
                 maxLength: 253
                 pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*$
                 type: string
@@ -74,9 +73,7 @@ spec:
                 additionalProperties:
                   maxLength: 255
                   type: string
-                description: 'ValidUntilSeconds: the request fails if it is not provisioned this many seconds after its creation.
-                  noRetry: "true" fails a check-capacity request at once if capacity is lacking. processorInstance: the request
-                  is meant for another autoscaler. Other parameters are ignored.'
+                description: The parameters. Joinery reads only `ValidUntilSeconds`, `noRetry` and `processorInstance`.
                 maxProperties: 100
                 type: object
             required:
@@ -90,9 +87,7 @@ spec:
             description: Progress of the request.
             properties:
               conditions:
-                description: 'Accepted: Joinery handles the request. Provisioned: ready nodes have capacity for all pods;
-                  if not, the message says why. BookingExpired: the capacity is no longer reserved. Failed: ValidUntilSeconds
-                  or noRetry ended the wait.'
+                description: Progress of the request.
                 items:
                   description: A standard Kubernetes status condition.
                   properties:
@@ -130,7 +125,7 @@ spec:
               provisioningClassDetails:
                 additionalProperties:
                   type: string
-                description: Values that a class passes on to the job. Joinery writes none.
+                description: Joinery leaves this empty.
                 type: object
             type: object
         required:

@@ -36,15 +36,15 @@ spec:
                 description: The EC2NodeClass that configures the instance.
                 properties:
                   group:
-                    description: 'API group: karpenter.k8s.aws.'
+                    description: Always `karpenter.k8s.aws`.
                     pattern: ^[\s\S]+$
                     type: string
                   kind:
-                    description: 'Kind: EC2NodeClass.'
+                    description: Always `EC2NodeClass`.
                     pattern: ^[\s\S]+$
                     type: string
                   name:
-                    description: Name of the EC2NodeClass. Changing it makes existing nodes drift.
+                    description: Name of the EC2NodeClass.
                     maxLength: 253
                     pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*$
                     type: string
@@ -59,17 +59,17 @@ spec:
                 - message: group and kind cannot be changed
                   rule: self.group == oldSelf.group && self.kind == oldSelf.kind
               requirements:
-                description: Which node may be launched, by label.
+                description: Conditions on labels that the node must meet.
                 items:
                   description: A requirement on a node label. All requirements must be met.
                   properties:
                     key:
-                      description: 'Label key: a well-known label, such as the instance type or zone, or your own.'
+                      description: A node label, such as `kubernetes.io/arch`, or your own.
                       maxLength: 316
                       pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)$
                       type: string
                     operator:
-                      description: How the label's value is compared. Gt, Lt, Gte and Lte compare integers.
+                      description: How to compare the label with `values`.
                       enum:
                       - In
                       - NotIn
@@ -81,8 +81,8 @@ spec:
                       - Lte
                       type: string
                     values:
-                      description: 'Values to compare with: at least one for In, exactly one integer for Gt, Lt, Gte and Lte,
-                        none for Exists.'
+                      description: At least one value for `In`, and none for `Exists`. `Gt`, `Lt`, `Gte` and `Lte` take one
+                        quoted integer.
                       items:
                         maxLength: 63
                         pattern: ^([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)?$
@@ -92,7 +92,8 @@ spec:
                       maximum: 50
                       minimum: 1
                       type: integer
-                      description: At least this many different values must remain possible, so that a launch has alternatives.
+                      description: How many values of the label a launch must offer EC2, such as five instance families. Not
+                        allowed in a NodeOverlay.
                   required:
                   - key
                   - operator
@@ -112,7 +113,7 @@ spec:
                 maxItems: 100
                 type: array
               resources:
-                description: How much capacity it must have.
+                description: Capacity that the node needs.
                 properties:
                   requests:
                     additionalProperties:
@@ -121,7 +122,7 @@ spec:
                       - type: string
                       pattern: ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                       x-kubernetes-int-or-string: true
-                    description: 'Amount by resource: the requests of the pods that it was launched for, including DaemonSets.'
+                    description: Total requests of the pods that the node was launched for, including DaemonSet pods.
                     type: object
                 type: object
               taints:
@@ -156,7 +157,7 @@ spec:
                   type: object
                 type: array
               startupTaints:
-                description: Taints that something else removes once the node is prepared.
+                description: Taints that your own DaemonSet removes once it has prepared the node.
                 items:
                   description: A node taint, which repels pods that do not tolerate it.
                   properties:
@@ -188,14 +189,14 @@ spec:
                 type: array
               expireAfter:
                 default: 720h
-                description: 'Age at which the node is replaced. Never: it does not expire.'
+                description: Age at which Joinery replaces the node, or `Never`.
                 pattern: ^(([0-9]+(s|m|h))+|Never)$
                 type: string
               terminationGracePeriod:
                 pattern: ^(([0-9]+(s|m|h))+)$
                 type: string
-                description: How long pods may block the node's removal, as in its NodePool. After that, the remaining pods
-                  are deleted, regardless of PodDisruptionBudgets.
+                description: 'How long pods may block the node''s removal. Joinery then deletes them despite PodDisruptionBudgets.
+                  Default: no limit.'
             required:
             - nodeClassRef
             - requirements
@@ -208,13 +209,13 @@ spec:
             properties:
               nodeName:
                 type: string
-                description: 'Name of its Node: the EC2 instance ID, unless the settings say otherwise.'
+                description: The Node's name, by default the instance ID.
               providerID:
                 type: string
-                description: aws:///<zone>/<instance id>.
+                description: The instance, as `aws:///ZONE/INSTANCE-ID`.
               imageID:
                 type: string
-                description: Image that its instance was launched from.
+                description: The instance's AMI.
               capacity:
                 additionalProperties:
                   anyOf:
@@ -222,7 +223,7 @@ spec:
                   - type: string
                   pattern: ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                   x-kubernetes-int-or-string: true
-                description: What the node has, by resource.
+                description: The node's total resources.
                 type: object
               allocatable:
                 additionalProperties:
@@ -231,16 +232,14 @@ spec:
                   - type: string
                   pattern: ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                   x-kubernetes-int-or-string: true
-                description: What is available to pods, by resource.
+                description: The resources available to pods.
                 type: object
               lastPodEventTime:
                 type: string
-                description: When a pod was last added to or removed from the node. consolidateAfter starts then.
+                description: When a pod was last added or removed.
                 format: date-time
               conditions:
-                description: 'Launched, Registered and Initialized, then Ready. Drifted and Consolidatable while they apply.
-                  PodStarted once a pod that waited for its node has run. During removal: DisruptionReason, Drained, VolumesDetached
-                  and InstanceTerminating.'
+                description: Progress of the node's launch and removal.
                 items:
                   description: A standard Kubernetes status condition.
                   properties:

@@ -35,19 +35,18 @@ spec:
             description: The instance types to match, and their overrides.
             properties:
               requirements:
-                description: 'Which instance types, zones, capacity types and NodePools this applies to, by label. Required,
-                  but may be empty: then it applies to all. A label that neither the type nor the NodePool has matches only
-                  NotIn and DoesNotExist.'
+                description: Selects instances by the labels that their nodes would have, including a NodePool's own labels.
+                  An empty list selects all.
                 items:
                   description: A requirement on a node label. All requirements must be met.
                   properties:
                     key:
-                      description: 'Label key: a well-known label, such as the instance type or zone, or your own.'
+                      description: A node label, such as `kubernetes.io/arch`.
                       maxLength: 316
                       pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)$
                       type: string
                     operator:
-                      description: How the label's value is compared. Gt, Lt, Gte and Lte compare integers.
+                      description: How to compare the label with `values`.
                       enum:
                       - In
                       - NotIn
@@ -59,8 +58,8 @@ spec:
                       - Lte
                       type: string
                     values:
-                      description: 'Values to compare with: at least one for In, exactly one integer for Gt, Lt, Gte and Lte,
-                        none for Exists.'
+                      description: At least one value for `In`, and none for `Exists`. `Gt`, `Lt`, `Gte` and `Lte` take one
+                        quoted integer.
                       items:
                         maxLength: 63
                         pattern: ^([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)?$
@@ -70,7 +69,8 @@ spec:
                       maximum: 50
                       minimum: 1
                       type: integer
-                      description: At least this many different values must remain possible, so that a launch has alternatives.
+                      description: How many values of the label a launch must offer EC2, such as five instance families. Not
+                        allowed in a NodeOverlay.
                   required:
                   - key
                   - operator
@@ -90,12 +90,12 @@ spec:
               price:
                 pattern: ^[0-9]+(\.[0-9]+)?$
                 type: string
-                description: US dollars per hour, in place of the list price.
+                description: Replaces the list price, in US dollars per hour, such as `"0.05"`.
               priceAdjustment:
                 pattern: ^([+-]([0-9]+(\.[0-9]+)?|\.[0-9]+)|\+([0-9]+(\.[0-9]+)?|\.[0-9]+)%|-([0-9]{1,2}(\.[0-9]+)?|100)%)$
                 type: string
-                description: 'What to add to the list price: dollars per hour or a percentage, both with a sign. At least
-                  -100%.'
+                description: Changes the list price by dollars per hour (`"+0.01"`) or a percentage (`"-8%"`). Include the
+                  sign. Cannot be combined with `price`.
               capacity:
                 additionalProperties:
                   anyOf:
@@ -103,15 +103,16 @@ spec:
                   - type: string
                   pattern: ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                   x-kubernetes-int-or-string: true
-                description: Extended resources that the nodes will have, for example from your own device plugin, or huge
-                  pages. They must apply to all NodePools that share an EC2NodeClass.
+                description: Additional resources that the nodes will have, such as huge pages or your device plugin's devices.
+                  Cannot change `cpu`, `memory`, `ephemeral-storage` or `pods`. If NodePools share an EC2NodeClass, the overlay
+                  must select all of them or none.
                 type: object
               weight:
                 maximum: 10000
                 minimum: 1
                 type: integer
-                description: 'If several overlays apply, the one with the highest weight wins. Unset: 0. Two with the same
-                  weight conflict, and the one whose name sorts first has no effect.'
+                description: 'If several overlays set the same price or resource, the highest weight wins. At equal weights,
+                  Joinery entirely ignores the overlay whose name comes first alphabetically. Default: lowest priority.'
                 format: int32
             required:
             - requirements
@@ -126,7 +127,7 @@ spec:
             description: Observed state.
             properties:
               conditions:
-                description: ValidationSucceeded, which names the error or the conflicting overlay, and Ready.
+                description: Whether the overlay is in effect.
                 items:
                   description: A standard Kubernetes status condition.
                   properties:

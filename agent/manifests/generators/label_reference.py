@@ -8,17 +8,20 @@ from typing import Final
 
 from agent.manifests.kinds.requirements_and_taints import ALIASES
 from agent.model import names
-from agent.model.labels import ALLOWED_LABEL_VALUES, INTEGER_LABELS
+from agent.model.labels import ALLOWED_LABEL_VALUES
 
 _INSTANCE: Final = "karpenter.k8s.aws/instance-"
 SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Capacity type and location": {
-        names.CAPACITY_TYPE: ("on-demand", "The purchase option. A NodePool that omits it launches Spot"),
+        names.CAPACITY_TYPE: (
+            "on-demand",
+            "The purchase option. A NodePool without this requirement launches Spot instances",
+        ),
         names.ZONE: ("us-east-1a", "The availability zone. The EC2NodeClass needs a subnet there"),
-        names.ZONE_ID: ("use1-az1", "The zone's id, which is the same in all accounts"),
+        names.ZONE_ID: ("use1-az1", "The zone's ID, which is the same in all accounts"),
         names.REGION: ("us-east-1", "The cluster's region"),
         names.TENANCY: ("default", "Whether other accounts share the hardware"),
-        names.NODEPOOL: ("general", "The node's NodePool. Only pods can select it"),
+        names.NODEPOOL: ("general", "The node's NodePool. Not allowed in a NodePool's `requirements`"),
         names.NODECLASS: ("default", "The node's EC2NodeClass"),
     },
     "Instance type": {
@@ -29,10 +32,10 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         f"{_INSTANCE}size": ("large", "The name after the dot"),
         names.ARCH: ("amd64", "The processor's architecture; Graviton is arm64"),
         names.OS: ("linux", "The operating system. Joinery launches only Linux"),
-        f"{_INSTANCE}cpu": ("2", "vCPUs"),
+        f"{_INSTANCE}cpu": ("2", "Number of vCPUs"),
         f"{_INSTANCE}cpu-manufacturer": ("intel", "The CPU manufacturer, such as intel, amd or aws"),
         f"{_INSTANCE}cpu-sustained-clock-speed-mhz": ("3200", "The CPU clock speed, in MHz"),
-        names.INSTANCE_MEMORY: ("8192", "Memory in MiB, as EC2 lists it. Pods get less"),
+        names.INSTANCE_MEMORY: ("8192", "Memory in MiB, including what the system uses"),
         names.LOCAL_NVME: ("250", "Total local NVMe storage, in GB. Types without such disks lack the label"),
         f"{_INSTANCE}ebs-bandwidth": ("10000", "Maximum EBS bandwidth, in Mbit/s"),
         f"{_INSTANCE}network-bandwidth": ("781", "Baseline network bandwidth, in Mbit/s"),
@@ -44,11 +47,11 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "GPUs and accelerators": {
         f"{_INSTANCE}gpu-name": ("a10g", "The GPU's model"),
         f"{_INSTANCE}gpu-manufacturer": ("nvidia", "The GPU manufacturer"),
-        f"{_INSTANCE}gpu-count": ("1", "GPUs"),
+        f"{_INSTANCE}gpu-count": ("1", "Number of GPUs"),
         f"{_INSTANCE}gpu-memory": ("22888", "The memory of one GPU, in MiB"),
         f"{_INSTANCE}accelerator-name": ("inferentia2", "The accelerator's model"),
         f"{_INSTANCE}accelerator-manufacturer": ("aws", "The accelerator manufacturer"),
-        f"{_INSTANCE}accelerator-count": ("1", "Accelerators"),
+        f"{_INSTANCE}accelerator-count": ("1", "Number of accelerators"),
     },
     "Capacity reservations and placement groups": {
         names.RESERVATION: ("cr-0123456789abcdef0", "The capacity reservation that the node is in"),
@@ -65,9 +68,9 @@ _INTRODUCTION: Final = """\
 
 # Labels
 
-Joinery sets these labels on the nodes that it launches. Use them in a NodePool's `requirements`, or a pod's
-`nodeSelector` or node affinity, to choose instances. For example, this NodePool allows only recent On-Demand instances
-of the categories c, m and r:
+Joinery sets these labels on the nodes that it launches. To choose instances, use them in a NodePool's `requirements`,
+or in a pod's `nodeSelector` or node affinity. For example, this NodePool allows only On-Demand c, m and r instances of
+generation 6 or later:
 
 ```yaml
 # In the NodePool
@@ -80,7 +83,7 @@ spec:
       - {key: karpenter.k8s.aws/instance-generation, operator: Gt, values: ["5"]}
 ```
 
-Put numbers, `true` and `false` in quotes. Integers can be compared with `Gt` and `Lt`, and in a NodePool also with
+Put numbers, `true` and `false` in quotes. Numeric labels support the operators `Gt` and `Lt`, and in a NodePool also
 `Gte` and `Lte`. Pods can also select your own labels from a NodePool's `spec.template.metadata.labels`.
 """
 
@@ -94,15 +97,13 @@ def labels_page() -> str:
             lines.append(f"| `{key}` | `{example}` | {meaning}.{_describe_values(key)} |")
         lines.append("")
 
-    lines += ["## Label aliases", "", "| Alias | Equivalent label |", "|---|---|"]
+    lines += ["## Label aliases", "", "| Alias | Joinery treats it as |", "|---|---|"]
     lines += [f"| `{alias}` | `{key}` |" for alias, key in ALIASES.items()]
     return "\n".join([*lines, ""])
 
 
 def _describe_values(key: str) -> str:
     """Return a sentence on the label's possible values, with a leading space; "" if it has too many, or only one."""
-    if key in INTEGER_LABELS:
-        return " An integer."
     # Validation accepts "windows", but Joinery launches no such node.
     values = [f"`{value}`" for value in ALLOWED_LABEL_VALUES.get(key, ()) if value not in {"", "windows"}]
     return f" Values: {', '.join(values)}." if len(values) > 1 else ""

@@ -39,8 +39,8 @@ class ScalableRef(SpecModel):
     api_group: str = ""
     """Its API group. Not needed for built-in kinds."""
     kind: NonEmpty
-    """Deployment, StatefulSet, ReplicaSet, ReplicationController, Job, or any kind with a scale subresource. For such a
-    kind, one pod must exist as a template, and the ServiceAccount joinery needs permission to get that subresource."""
+    """`Deployment`, `StatefulSet`, `ReplicaSet`, `ReplicationController`, `Job`, or a custom kind. A custom kind needs
+    an existing pod to copy, and a `scale` subresource that the ServiceAccount `joinery` may `get`."""
     name: NonEmpty
     """Its name."""
 
@@ -49,19 +49,20 @@ class CapacityBufferSpec(SpecModel):
     """For which pods room is kept, and for how many."""
 
     provisioning_strategy: Annotated[str, AfterValidator(_default_if_empty)] = ACTIVE_CAPACITY_STRATEGY
-    """How capacity is reserved; empty means the default. Joinery ignores buffers with any other strategy."""
+    """Leave this unset. Joinery ignores a buffer with another strategy."""
     pod_template_ref: LocalObjectRef | None = None
-    """PodTemplate that describes the pods. Exactly one of this and scalableRef must be set."""
+    """A PodTemplate that describes the future pods. Also set `replicas` or `limits`."""
     scalable_ref: ScalableRef | None = None
-    """Workload to reserve capacity for."""
+    """A workload whose pods to reserve capacity for. Set either this or `podTemplateRef`."""
     replicas: Count | None = Field(None, json_schema_extra={"format": "int32"})
-    """Number of pods. No capacity is reserved for pods that the namespace's ResourceQuota would reject."""
+    """Number of pods to reserve capacity for. Joinery leaves out those that the namespace's ResourceQuota would
+    reject."""
     percentage: Count | None = Field(None, json_schema_extra={"format": "int32"})
-    """Number of pods, as a percentage of the workload's replicas (a Job's parallelism), rounded up. If replicas is set
-    too, the larger number wins."""
+    """The same number, as a percentage of the workload's replicas or a Job's `parallelism`, rounded up. If you also set
+    `replicas`, the larger number applies."""
     limits: dict[str, Quantity] = Field(default_factory=dict)
-    """Limits on the pods' total requests. Without replicas and percentage, capacity is reserved for as many pods as
-    this allows."""
+    """Caps the total requests of those pods, such as `{cpu: "4"}`. Without `replicas` and `percentage`, Joinery
+    reserves this whole amount, in whole pods."""
 
     RULES = (
         CrossFieldRule(
@@ -91,7 +92,7 @@ class CapacityBufferStatus(StatusModel):
     provisioning_strategy: str | None = None
     """Strategy in use."""
     conditions: Conditions = CONDITION_LIST
-    """ReadyForProvisioning: whether the pods are known. Provisioning: whether nodes have capacity for all of them."""
+    """Whether the capacity is available."""
 
 
 class CapacityBufferManifest(SpecModel):

@@ -51,25 +51,24 @@ class EC2NodeClassSpec(SpecModel):
     """How the class's machines are made."""
 
     ami_family: FamilyName | None = None
-    """Operating system of the nodes. Ubuntu, Debian, RHEL and Flatcar are Joinery's extensions. Not needed with an
-    alias."""
+    """The operating system. Required unless a term has an `alias`. With `Custom`, your `userData` must set up and join
+    the node. `AL2` and Windows nodes cannot join. Karpenter lacks `Ubuntu`, `Debian`, `RHEL` and `Flatcar`."""
     ami_selector_terms: tuple[AmiSelectorTerm, ...] = Field(default=(), max_length=MAX_TERMS)
-    """Selects images. Each architecture uses the newest match. Unset: the newest image of the family, which is
-    looked up once and pinned in the status. Required for Custom."""
+    """Selects AMIs. Joinery records the newest match for each architecture in `status.amis`, and keeps using it until
+    you edit the terms or run `joinery ami bump`. Required for `Custom`. Default: the distribution's official AMI."""
     ami_refresh: Schedule | None = None
-    """Joinery's extension: when to switch to the newest matching image, as a cron schedule in UTC. Unset: when the
-    terms change, or with `joinery ami bump`. Skipped if no daemon is running then."""
+    """Joinery only. A cron schedule in UTC for switching to the newest matching AMI, which replaces the nodes. If
+    Joinery is down at that time, it skips the update."""
     ami_drift_action: Literal["ReplaceNode"] | None = None
-    """What happens to a node whose image is no longer selected. It is always replaced, which is Karpenter's default."""
+    """Has no effect, because Joinery always replaces nodes whose AMI is no longer selected."""
     bake: Boolean | None = None
-    """Joinery's extension: whether to build images with preinstalled packages, so that nodes start faster. Requires the
-    setting bakeImages. Unset: yes, if the EC2NodeClass uses the distribution's image and Joinery's join script, and
-    allows a node for at most $1 an hour. Changing it replaces no node."""
+    """Joinery only. Whether to build a *baked image*: an AMI with containerd and the kubelet preinstalled, so that
+    nodes start faster. Requires `bakeImages: true` in Joinery's settings. Default: `true`, unless you select your own
+    AMI, call `kubeadm join` yourself, or allow only nodes above $1 per hour. Changing it replaces no nodes."""
     subnet_selector_terms: tuple[SubnetSelectorTerm, ...] = Field(min_length=1, max_length=MAX_TERMS)
-    """Where nodes are launched. If a zone has several matching subnets, the one with the most free addresses is
-    used."""
+    """Subnets to launch in. In each zone, Joinery uses the one with the most free addresses."""
     security_group_selector_terms: tuple[SecurityGroupSelectorTerm, ...] = Field(min_length=1, max_length=MAX_TERMS)
-    """Security groups of the nodes: all that match any of the terms."""
+    """Security groups. Nodes get all matching groups."""
     capacity_reservation_selector_terms: tuple[CapacityReservationSelectorTerm, ...] = Field(
         default=(), max_length=MAX_TERMS
     )
@@ -77,35 +76,37 @@ class EC2NodeClassSpec(SpecModel):
     placement_group_selector: PlacementGroupSelector | None = None
     """Placement group of the nodes."""
     role: RoleName | None = None
-    """Name of the nodes' IAM role. Its existing instance profile is used."""
+    """Name of the nodes' IAM role, which must already have an instance profile."""
     instance_profile: InstanceProfileName | None = None
-    """Name of the nodes' instance profile. Exactly one of this and role must be set."""
+    """Name of the nodes' instance profile. Set either this or `role`."""
     user_data: str | None = None
-    """Your own script or configuration, which runs before the node joins, in addition to Joinery's script. If it calls
-    kubeadm join, or amiFamily is Custom, you set up the node yourself. EC2 allows 16 KiB for both scripts together."""
+    """Your setup script or configuration, which Joinery's boot script runs before joining the cluster. If it calls
+    `kubeadm join`, it must also provide containerd, the kubelet and kubeadm. Both scripts share EC2's limit of 16
+    KiB."""
     tags: dict[InstanceTagKey, InstanceTagValue] = Field(
         default_factory=dict, max_length=40, json_schema_extra={"x-kubernetes-validations": [INSTANCE_TAGS_RULE]}
     )
-    """Additional tags for instances, volumes and launch templates."""
+    """Additional tags for instances, volumes and launch templates. Keys may have 127 characters, and values 256."""
     kubelet: Kubelet = Field(default_factory=dict)
-    """Fields of KubeletConfiguration v1beta1, which override the cluster's own. Joinery uses maxPods, podsPerCore,
-    kubeReserved, systemReserved and evictionHard to calculate how many pods fit on a node."""
+    """KubeletConfiguration fields that override the cluster's. Joinery uses `maxPods`, `podsPerCore`, `kubeReserved`,
+    `systemReserved` and `evictionHard` to calculate which pods fit on a node."""
     block_device_mappings: tuple[BlockDeviceMapping, ...] = Field(default=(), max_length=50)
-    """Disks of the nodes. Unset: the image's own, with at least 20 GiB for the kubelet's directory."""
+    """The nodes' disks. Default: the AMI's disks, with the kubelet's at least 20 GiB."""
     instance_store_policy: Literal["RAID0"] | None = None
-    """RAID0: local disks become one file system for the kubelet and the container runtime. With Custom, your own
-    script must mount them. Unset: they are not used."""
+    """Combines the instance store disks into one file system for the kubelet and containerd. With `amiFamily: Custom`,
+    your script must mount them. Default: they are unused."""
     network_interfaces: tuple[NetworkInterface, ...] = Field(default=(), max_length=150)
-    """Network cards of the nodes. Unset: one, and the EFA adapters that pods request. List them all for EFA on types
-    whose first card cannot take an adapter, such as p6-b300.48xlarge and hpc6id.32xlarge."""
+    """The nodes' network interfaces. Default: one, plus the Elastic Fabric Adapters (EFA) that pods request. To use EFA
+    on types whose first network card lacks it, such as p6-b300.48xlarge and hpc6id.32xlarge, list every interface
+    yourself."""
     detailed_monitoring: Boolean | None = None
-    """Whether CloudWatch collects metrics every minute instead of every five, which costs extra. Unset: no."""
+    """Enables CloudWatch's one-minute metrics, which cost extra. Default: `false`."""
     associate_public_ip_address: Boolean | None = Field(None, alias="associatePublicIPAddress")
-    """Whether nodes get a public address. Unset: the subnet's default."""
+    """Whether nodes get a public address. Default: the subnet's default."""
     ip_prefix_count: Annotated[Integer, Between(0)] | None = Field(
         None, alias="ipPrefixCount", json_schema_extra={"format": "int32"}
     )
-    """IPv4 prefixes for the first network card. Ignored where nodes have an IPv6 address."""
+    """Number of IPv4 prefixes for the first network interface. Ignored for nodes with an IPv6 address."""
     metadata_options: MetadataOptions = Field(
         default=MetadataOptions.model_construct(),
         # The CRD's default. It must repeat the defaults of the fields of MetadataOptions.
@@ -120,17 +121,17 @@ class EC2NodeClassSpec(SpecModel):
     )
     """The nodes' metadata service."""
     source_dest_check: Boolean | None = None
-    """Joinery's extension: false turns EC2's source/destination check off before pods are scheduled. Pod networks
-    without a tunnel need this. Unset: it stays on."""
+    """Joinery only. EC2's source/destination check. Set `false` if your pod network uses no encapsulation. Default:
+    `true`."""
     key_name: Annotated[NonEmpty, Field(max_length=255)] | None = None
-    """Joinery's extension: name of the EC2 key pair for SSH. Unset: none."""
+    """Joinery only. The EC2 key pair for SSH."""
     ecr_credential_provider: Boolean | None = None
-    """Joinery's extension: whether nodes install the kubelet's credential provider, to pull from ECR with the node's
-    role. Unset: yes, once any pod uses an ECR image."""
+    """Joinery only. Whether new nodes install the kubelet plugin that pulls from ECR with the node's role. Default:
+    `true` once any pod has used an ECR image."""
     connection_tracking: ConnectionTracking | None = None
-    """Idle timeouts of tracked connections."""
+    """Idle times after which security groups drop a connection."""
     context: NonEmpty | None = None
-    """Context of CreateFleet requests, which EC2 reserves for internal use."""
+    """Reserved by AWS. Leave it unset."""
     cpu_options: CpuOptions | None = None
     """Processor options."""
     enclave_options: EnclaveOptions | None = None
@@ -153,18 +154,18 @@ class SubnetStatus(StatusModel):
     """A selected subnet."""
 
     id: str
-    """Subnet id."""
+    """Subnet ID."""
     zone: str
     """Availability zone."""
     zone_id: str | None = Field(None, alias="zoneID")
-    """The zone's id, which is the same in all accounts."""
+    """The zone's ID, which is the same in all accounts."""
 
 
 class SecurityGroupStatus(StatusModel):
     """A selected security group."""
 
     id: str
-    """Group id."""
+    """Group ID."""
     name: str | None = None
     """Group name."""
 
@@ -184,7 +185,7 @@ class AmiStatus(StatusModel):
     """A pinned image for new nodes."""
 
     id: str
-    """Image id."""
+    """Image ID."""
     name: str | None = None
     """Image name."""
     deprecated: bool | None = None
@@ -197,7 +198,7 @@ class CapacityReservationStatus(StatusModel):
     """A selected reservation."""
 
     id: str
-    """Reservation id."""
+    """Reservation ID."""
     availability_zone: str | None = None
     """Its zone."""
     instance_type: str | None = None
@@ -220,7 +221,7 @@ class PlacementGroupStatus(StatusModel):
     """The placement group that the selector found."""
 
     id: str
-    """Group id."""
+    """Group ID."""
     name: str | None = None
     """Group name."""
     strategy: str | None = None
@@ -237,7 +238,7 @@ class EC2NodeClassStatus(StatusModel):
     security_groups: tuple[SecurityGroupStatus, ...] = ()
     """Security groups found."""
     amis: tuple[AmiStatus, ...] = ()
-    """Pinned images."""
+    """The AMIs selected for new nodes."""
     capacity_reservations: tuple[CapacityReservationStatus, ...] = ()
     """Reservations found."""
     placement_group: PlacementGroupStatus | None = None
@@ -245,10 +246,9 @@ class EC2NodeClassStatus(StatusModel):
     instance_profile: str | None = None
     """Instance profile in use."""
     observed_generation: Integer | None = OBSERVED_GENERATION
-    """The spec generation that this status reflects; -1 until the daemon has written it."""
+    """The `metadata.generation` that Joinery last processed, or -1."""
     conditions: Conditions = CONDITION_LIST
-    """Ready, AMIsReady, SubnetsReady, SecurityGroupsReady, InstanceProfileReady, CapacityReservationsReady,
-    PlacementGroupReady, ValidationSucceeded, Baked, ClusterUsesECR."""
+    """Whether Joinery can launch instances."""
 
 
 def _has_valid_userdata_mode(manifest: EC2NodeClassManifest) -> bool:

@@ -60,25 +60,27 @@ class Ebs(SpecModel):
     """An EBS volume. The ranges of iops and throughput depend on the type and are EC2's to check."""
 
     delete_on_termination: Boolean | None = None
-    """Whether to delete the volume with its instance. Unset: yes. While the node has data, the volume is retained."""
+    """Whether EC2 deletes the volume with its instance. Default: `true`. Joinery turns this off while the node has
+    local PersistentVolumes or `hostPath` data."""
     encrypted: Boolean | None = None
-    """Whether to encrypt the volume. Unset: it is encrypted. With false, the image and the account's default decide."""
+    """Default: `true`. With `false`, EC2 still encrypts the volume if the AMI or your account requires it."""
     iops: Annotated[Integer, Between(1)] | None = Field(None, json_schema_extra={"format": "int64"})
-    """I/O operations per second: gp3 3000..80000, gp3a 1000..80000, io1 100..64000, io2 and io2a 100..256000."""
+    """I/O operations per second: 3000 to 80000 for gp3, 1000 to 80000 for gp3a, 100 to 64000 for io1, and 100 to 256000
+    for io2 and io2a."""
     kms_key_id: NonEmpty | None = Field(None, alias="kmsKeyID")
-    """KMS key (id, alias or ARN) to encrypt with. Unset: the account's key for EBS."""
+    """KMS key (ID, alias or ARN) to encrypt with. Default: the account's key for EBS."""
     snapshot_id: Annotated[str, resource_id("snap", "a snapshot")] | None = Field(None, alias="snapshotID")
     """Snapshot that the volume starts from."""
     throughput: Annotated[Integer, Between(1)] | None = Field(None, json_schema_extra={"format": "int64"})
-    """MiB per second, gp3 and gp3a only: 125..2000."""
+    """125 to 2000 MiB per second, for gp3 and gp3a only."""
     volume_initialization_rate: Annotated[Integer, Between(100, 300)] | None = Field(
         None, json_schema_extra={"format": "int32"}
     )
-    """MiB per second at which EBS fetches the volume's snapshot, for a fee. For the root disk, that is the image."""
+    """MiB per second at which EBS loads the volume from its snapshot or AMI, for a fee."""
     volume_size: Annotated[str, Matching(_VOLUME_SIZE_PATTERN, _VOLUME_SIZE_NOUN, unit="Gi")] | None = None
-    """Size with its unit: Gi, G, Ti or T. It is rounded up to GiB."""
+    """Size, such as `40Gi`, rounded up to whole GiB. Required without `snapshotID`."""
     volume_type: VolumeType | None = None
-    """EBS volume type. Unset: the account's default."""
+    """EBS volume type. Default: the account's default."""
 
     RULES = (
         CrossFieldRule(
@@ -108,11 +110,13 @@ class BlockDeviceMapping(SpecModel):
     """A disk of the instance."""
 
     device_name: NonEmpty | None = None
-    """Device name, such as /dev/sda1 (Ubuntu, RHEL) or /dev/xvda (Debian, Amazon Linux, Flatcar, Bottlerocket)."""
+    """The root disk is `/dev/sda1` on Ubuntu and RHEL, and `/dev/xvda` on Debian, Amazon Linux, Flatcar and
+    Bottlerocket."""
     ebs: Ebs | None = None
     """The device's EBS volume."""
     root_volume: Boolean = False
-    """Marks the disk that contains the kubelet's directory and therefore determines ephemeral-storage."""
+    """Marks the one disk that holds the kubelet's directory. Joinery derives the node's `ephemeral-storage` from its
+    size."""
 
     RULES = (
         CrossFieldRule(
@@ -131,13 +135,13 @@ class MetadataOptions(SpecModel):
     """The instance's metadata service (IMDS)."""
 
     http_endpoint: Literal["enabled", "disabled"] = "enabled"
-    """Whether it is enabled. A node needs it to read its join token."""
+    """Keep it enabled, or nodes cannot get the token to join the cluster."""
     http_protocol_ipv6: Literal["enabled", "disabled"] = Field("disabled", alias="httpProtocolIPv6")
-    """Whether it can be reached by IPv6."""
+    """Whether the service is reachable over IPv6."""
     http_put_response_hop_limit: Annotated[Integer, Between(1, 64)] = Field(1, json_schema_extra={"format": "int64"})
-    """Hop limit for its responses. With 1, pods cannot use the node's role."""
+    """With `1`, pods outside the host network cannot use the node's IAM role."""
     http_tokens: Literal["required", "optional"] = "required"
-    """required: IMDSv2 only."""
+    """`required` allows only IMDSv2."""
 
 
 class NetworkInterface(SpecModel):
@@ -157,9 +161,8 @@ class ConnectionTracking(SpecModel):
     tcp_established_timeout: Annotated[Integer, Between(60, 432000)] | None = Field(
         None, json_schema_extra={"format": "int32"}
     )
-    """Seconds for established TCP connections. Unset: 350 on Nitro v6 types (most of the eighth generation) and five
-    days on others, so the timeout depends on which type is launched. Set it if pods keep connections idle, as database
-    connection pools do."""
+    """Seconds for TCP connections. Default: 350 on Nitro v6 types (most of the eighth generation), and five days on
+    others. Set it if pods keep idle connections, as database pools do."""
     udp_stream_timeout: Annotated[Integer, Between(60, 180)] | None = Field(None, json_schema_extra={"format": "int32"})
     """Seconds for UDP flows with several packets each way."""
     udp_timeout: Annotated[Integer, Between(30, 60)] | None = Field(None, json_schema_extra={"format": "int32"})
@@ -181,12 +184,12 @@ class EnclaveOptions(SpecModel):
     """Options of Nitro Enclaves."""
 
     enabled: Boolean | None = None
-    """true: instances can run enclaves, and only types that support them are launched. Your image or userData must give
-    the enclaves their processors and memory; put that amount into kubelet.systemReserved."""
+    """Enables enclaves, and excludes instance types without them. Your AMI or `userData` must allocate the enclaves'
+    CPUs and memory. Add those amounts to `kubelet.systemReserved`."""
 
 
 class CpuOptions(SpecModel):
     """Options of the processor."""
 
     nested_virtualization: Literal["enabled", "disabled"] | None = None
-    """enabled: only instance types that can run virtual machines are launched."""
+    """`enabled` launches only instance types that can run virtual machines."""

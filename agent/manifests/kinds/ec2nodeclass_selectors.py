@@ -84,19 +84,19 @@ class AmiSelectorTerm(SpecModel):
     alias: (
         Annotated[str, Matching(_AMI_ALIAS_PATTERN, 'an image alias such as "ubuntu@latest"', max_length=30)] | None
     ) = None
-    """family@version, with the family in lower case. "latest" is looked up once and pinned in the status. This is the
-    distribution's own image, not one optimized for EKS."""
+    """A distribution's official AMI, such as `ubuntu@latest` or `debian@12`. These are not EKS-optimized AMIs. It must
+    be the only term."""
     tags: Tags = Field(default_factory=dict)
-    """Tags that the image has; the value * means that the key exists."""
+    """The AMI's tags."""
     id: Annotated[str, Matching("ami-[0-9a-z]+", "an image id (ami-…)", max_length=30)] | None = None
-    """Image id."""
+    """AMI ID."""
     name: NonEmpty | None = None
-    """Image name; * and ? are EC2's wildcards."""
+    """AMI name, with the wildcards `*` and `?`."""
     owner: ImageOwner | None = None
-    """Account id, self, amazon or aws-marketplace; restricts the other fields. With only a name, the default is self
-    and amazon."""
+    """The AMI's owner: an account ID, `self`, `amazon` or `aws-marketplace`. A term with only a `name` searches `self`
+    and `amazon`."""
     ssm_parameter: NonEmpty | None = None
-    """Name or ARN of an SSM parameter that holds the image id."""
+    """Name or ARN of an SSM parameter that holds the AMI ID. When its value changes, Joinery replaces the nodes."""
 
     RULES = (
         _requires_any("tags", "id", "name", "alias", "ssmParameter"),
@@ -109,9 +109,9 @@ class SubnetSelectorTerm(SpecModel):
     """A subnet selector."""
 
     tags: Tags = Field(default_factory=dict)
-    """Tags that the subnet has; the value * means that the key exists."""
+    """The subnet's tags."""
     id: Annotated[str, resource_id("subnet", "a subnet")] | None = None
-    """Subnet id."""
+    """Subnet ID."""
 
     RULES = (_requires_any("tags", "id"), _excludes("id", "tags"))
 
@@ -120,11 +120,11 @@ class SecurityGroupSelectorTerm(SpecModel):
     """A security group selector."""
 
     tags: Tags = Field(default_factory=dict)
-    """Tags that the group has; the value * means that the key exists."""
+    """The group's tags."""
     id: Annotated[str, resource_id("sg", "a security group")] | None = None
-    """Group id."""
+    """Group ID."""
     name: SecurityGroupName | None = None
-    """The group's own name (GroupName), not its Name tag."""
+    """The group's `GroupName`, not its `Name` tag."""
 
     RULES = (
         _requires_any("tags", "id", "name"),
@@ -144,15 +144,15 @@ class CapacityReservationSelectorTerm(SpecModel):
     """A capacity reservation selector."""
 
     tags: Tags = Field(default_factory=dict)
-    """Tags that the reservation has; the value * means that the key exists."""
+    """The reservation's tags."""
     id: Annotated[str, resource_id("cr", "a capacity reservation")] | None = None
-    """Reservation id."""
+    """Reservation ID."""
     owner_id: Annotated[str, Matching("[0-9]{12}", "an account id of twelve digits")] | None = Field(
         None, alias="ownerID"
     )
-    """Account that owns the reservation; restricts the other fields."""
+    """The account that owns the reservation."""
     instance_match_criteria: Literal["open", "targeted"] | None = None
-    """Whether instances that do not name the reservation may use it."""
+    """Selects only reservations with this EC2 attribute."""
 
     RULES = (
         _requires_any("tags", "id", "instanceMatchCriteria"),
@@ -166,7 +166,7 @@ class PlacementGroupSelector(SpecModel):
     name: NonEmpty | None = None
     """Group name."""
     id: Annotated[str, resource_id("pg", "a placement group")] | None = None
-    """Group id."""
+    """Group ID."""
 
     RULES = (
         CrossFieldRule(

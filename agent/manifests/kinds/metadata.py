@@ -92,11 +92,11 @@ class NodeClassRef(SpecModel):
     """Which EC2NodeClass says how the machines are made."""
 
     group: NonEmpty
-    """API group: karpenter.k8s.aws."""
+    """Always `karpenter.k8s.aws`."""
     kind: NonEmpty
-    """Kind: EC2NodeClass."""
+    """Always `EC2NodeClass`."""
     name: ObjectName
-    """Name of the EC2NodeClass. Changing it makes existing nodes drift."""
+    """Name of the EC2NodeClass."""
 
     RULES = (
         CrossFieldRule(

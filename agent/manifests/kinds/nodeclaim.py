@@ -21,7 +21,7 @@ class ResourceRequests(SpecModel):
     """How much room the node must have."""
 
     requests: dict[str, Quantity] = Field(default_factory=dict)
-    """Amount by resource: the requests of the pods that it was launched for, including DaemonSets."""
+    """Total requests of the pods that the node was launched for, including DaemonSet pods."""
 
 
 class NodeClaimSpec(SpecModel):
@@ -30,18 +30,18 @@ class NodeClaimSpec(SpecModel):
     node_class_ref: NodeClassRef
     """The EC2NodeClass that configures the instance."""
     requirements: tuple[ClaimRequirement, ...] = Field(max_length=100)
-    """Which node may be launched, by label."""
+    """Conditions on labels that the node must meet."""
     resources: ResourceRequests = Field(default_factory=ResourceRequests)
-    """How much capacity it must have."""
+    """Capacity that the node needs."""
     taints: tuple[Taint, ...] = ()
     """Permanent taints of the node."""
     startup_taints: tuple[Taint, ...] = ()
-    """Taints that something else removes once the node is prepared."""
+    """Taints that your own DaemonSet removes once it has prepared the node."""
     expire_after: DurationOrNever = "720h"
-    """Age at which the node is replaced. Never: it does not expire."""
+    """Age at which Joinery replaces the node, or `Never`."""
     termination_grace_period: Duration | None = None
-    """How long pods may block the node's removal, as in its NodePool. After that, the remaining pods are deleted,
-    regardless of PodDisruptionBudgets."""
+    """How long pods may block the node's removal. Joinery then deletes them despite PodDisruptionBudgets. Default: no
+    limit."""
 
     RULES = (DISTINCT_TAINTS_RULE, CrossFieldRule("a NodeClaim's spec cannot be changed", cel="self == oldSelf"))
 
@@ -50,23 +50,19 @@ class NodeClaimStatus(StatusModel):
     """What came of the claim; written by the daemon."""
 
     node_name: str | None = None
-    """Name of its Node: the EC2 instance ID, unless the settings say otherwise."""
+    """The Node's name, by default the instance ID."""
     provider_id: str | None = Field(None, alias="providerID")
-    """aws:///<zone>/<instance id>."""
+    """The instance, as `aws:///ZONE/INSTANCE-ID`."""
     image_id: str | None = Field(None, alias="imageID")
-    """Image that its instance was launched from."""
+    """The instance's AMI."""
     capacity: dict[str, Quantity] = Field(default_factory=dict)
-    """What the node has, by resource."""
+    """The node's total resources."""
     allocatable: dict[str, Quantity] = Field(default_factory=dict)
-    """What is available to pods, by resource."""
+    """The resources available to pods."""
     last_pod_event_time: str | None = Field(None, json_schema_extra={"format": "date-time"})
-    """When a pod was last added to or removed from the node. consolidateAfter starts then."""
+    """When a pod was last added or removed."""
     conditions: Conditions = CONDITION_LIST
-    """Launched, Registered and Initialized, then Ready. Drifted and Consolidatable while they apply.
-
-    PodStarted once a pod that waited for its node has run.
-    During removal: DisruptionReason, Drained, VolumesDetached and InstanceTerminating.
-    """
+    """Progress of the node's launch and removal."""
 
 
 class NodeClaimManifest(SpecModel):

@@ -53,14 +53,16 @@ class Budget(SpecModel):
     """How many nodes may be disrupted at once, always or within a window."""
 
     nodes: Annotated[str, Matching(_BUDGET_NODES_PATTERN, "a number of nodes or a percentage of 0%..100%")] = "10%"
-    """A count such as "5", or a percentage such as "10%", which rounds up. "0" forbids disruption."""
+    """How many nodes may be disrupted at once: a count such as `"5"`, or a percentage of the NodePool, rounded up.
+    `"0"` blocks disruption."""
     schedule: Schedule | None = None
-    """When the window opens: five cron fields or a macro such as @daily, in UTC unless the NodePool has the annotation
-    joinery.sh/time-zone. Unset: the budget always applies."""
+    """When the budget becomes active, as a cron expression such as `0 8 * * mon-fri`. Times are in UTC, or in the zone
+    of the NodePool's annotation `joinery.sh/time-zone`. Default: always active."""
     duration: BudgetDuration | None = None
-    """How long the window stays open each time, in hours and minutes."""
+    """How long the budget then stays active, such as `10h`. Set it together with `schedule`."""
     reasons: Annotated[tuple[BudgetReason, ...], Field(max_length=50)] | None = None
-    """Reasons to which the budget applies. Unset: all but repairs (Unhealthy). An empty list: none."""
+    """Which disruptions the budget limits. `Underutilized` and `Empty` mean consolidation, and `Unhealthy` means
+    replacing broken nodes. Default: all except `Unhealthy`. An empty list matches none."""
 
     RULES = (
         CrossFieldRule(
@@ -76,15 +78,16 @@ class Disruption(SpecModel):
     """When nodes may be removed or replaced to save money, and how many at once."""
 
     consolidate_after: DurationOrNever = "0s"
-    """How long a node's set of pods must be unchanged before Joinery may consolidate it. The value Never disables
-    consolidation."""
+    """How long Joinery waits, after a pod is added to or removed from a node, before consolidating that node. `Never`
+    disables consolidation."""
     consolidation_policy: Literal["WhenEmpty", "WhenEmptyOrUnderutilized", "Balanced"] = "WhenEmptyOrUnderutilized"
-    """WhenEmpty: remove nodes without pods. WhenEmptyOrUnderutilized: also reschedule pods to cheaper nodes. Balanced:
-    the same, but only for larger savings."""
+    """`WhenEmpty` removes only nodes that run nothing but DaemonSet pods. `WhenEmptyOrUnderutilized` also moves pods to
+    cheaper nodes. So does `Balanced`, but it requires about three times the saving per evicted pod."""
     budgets: tuple[Budget, ...] = Field(
         default_factory=lambda: (Budget(),), max_length=50, json_schema_extra={"default": [{"nodes": "10%"}]}
     )
-    """Limits on voluntary disruption. If several apply, the strictest wins. An empty list means no limit."""
+    """Limits on simultaneous disruptions. The strictest active budget applies. An empty list means no limit. Default:
+    10% of the nodes."""
 
 
 class TemplateMetadata(SpecModel):
@@ -98,9 +101,9 @@ class TemplateMetadata(SpecModel):
             ]
         },
     )
-    """Labels of the nodes. Pods may select them. A change makes the nodes drift."""
+    """Labels of the nodes, which pods can select."""
     annotations: dict[str, str] = Field(default_factory=dict)
-    """Annotations of the nodes. A change makes the nodes drift, as in Karpenter."""
+    """Annotations of the nodes."""
 
 
 class TemplateSpec(SpecModel):
@@ -109,19 +112,18 @@ class TemplateSpec(SpecModel):
     node_class_ref: NodeClassRef
     """The EC2NodeClass that configures the instances."""
     requirements: tuple[PoolRequirement, ...] = Field(max_length=100)
-    """Which nodes may be launched, by label. Required, but may be empty."""
+    """Conditions on labels that every new node must meet. An empty list allows everything, including Spot instances."""
     taints: tuple[Taint, ...] = Field(default=(), max_length=100)
     """Permanent taints of the nodes."""
     startup_taints: tuple[Taint, ...] = Field(default=(), max_length=100)
-    """Taints that something else removes once the node is prepared. Pods are planned as if they were already gone."""
+    """Taints that your own DaemonSet removes once it has prepared the node. Pods need not tolerate them."""
     expire_after: DurationOrNever = "720h"
-    """Age at which a node is replaced, so that images and kubelets stay up to date. Expiration respects the maintenance
-    windows for Drifted, but no other budget. With Never, nodes do not expire. An edit makes the existing nodes drift,
-    and they keep the old value."""
+    """Age at which Joinery replaces a node, or `Never`. Budgets do not limit how many nodes expire at once. To postpone
+    expiration during certain hours, schedule a budget of `"0"` for `Drifted`."""
     termination_grace_period: Duration | None = None
-    """How long pods may block a node's removal, counted from its drift or expiration, or else from the start of its
-    drain. After that, the remaining pods are deleted, regardless of PodDisruptionBudgets. Data still blocks removal.
-    Unset: no limit. An edit makes the existing nodes drift, and they keep the old value."""
+    """How long pods may block a node's removal, such as `48h`. Joinery then deletes them despite PodDisruptionBudgets,
+    but still keeps a node that has local data. The time starts when the node drifts or expires. For other removals, it
+    starts with the drain. Existing nodes keep their old value after an edit. Default: no limit."""
 
     RULES = (DISTINCT_TAINTS_RULE,)
 
@@ -139,18 +141,19 @@ class NodePoolSpec(SpecModel):
     """What the pool may buy and when its nodes may go."""
 
     template: Template
-    """Template for its nodes."""
+    """Template for new nodes."""
     disruption: Disruption = Field(
         default_factory=Disruption, json_schema_extra={"default": {"consolidateAfter": "0s"}}
     )
     """When its nodes may be disrupted."""
     limits: dict[str, Quantity] = Field(default_factory=dict)
-    """Limits on the NodePool's total resources: cpu, memory, nodes or any other. Unset: only the settings maxNodes and
-    maxPricePerHour apply."""
+    """Maximum totals for the NodePool, such as `{cpu: 100, memory: 400Gi, nodes: 10}`. At a limit, further pods stay
+    pending. Joinery's cluster-wide settings `maxNodes` and `maxPricePerHour` also apply."""
     weight: Annotated[Integer, Between(1, 100)] | None = Field(None, json_schema_extra={"format": "int32"})
-    """If several NodePools suit a pod, the one with the highest weight is used first. Unset: 0."""
+    """If several NodePools suit a pod, Joinery tries the highest weight first. Default: lowest priority."""
     replicas: Annotated[Integer, Between(0)] | None = Field(None, json_schema_extra={"format": "int64"})
-    """Makes the NodePool static: it always has this many nodes, whether pods need them or not."""
+    """Keeps exactly this many nodes, whether or not pods need them. You can change the number later, but cannot add or
+    remove the field. Such a NodePool allows no `weight`, and no limit except `nodes`."""
 
     RULES = (
         CrossFieldRule(
@@ -182,11 +185,11 @@ class NodePoolStatus(StatusModel):
     nodes: Integer = Field(0, json_schema_extra={"format": "int64", "default": 0})
     """Number of nodes in the NodePool."""
     observed_generation: Integer | None = OBSERVED_GENERATION
-    """The spec generation that this status reflects; -1 until the daemon has written it."""
+    """The `metadata.generation` that Joinery last processed, or -1."""
     node_class_observed_generation: Integer | None = Field(None, json_schema_extra={"format": "int64"})
-    """The EC2NodeClass generation that the conditions reflect."""
+    """The same for the EC2NodeClass."""
     conditions: Conditions = CONDITION_LIST
-    """Ready, ValidationSucceeded, NodeClassReady, NodeRegistrationHealthy."""
+    """Whether the NodePool can launch nodes."""
 
 
 def _has_valid_time_zone(pool: NodePoolManifest) -> bool:

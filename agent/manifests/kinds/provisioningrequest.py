@@ -27,25 +27,23 @@ class PodSet(SpecModel):
     """A set of identical pods."""
 
     pod_template_ref: PodTemplateRef
-    """PodTemplate that describes the pods."""
+    """A PodTemplate in the same namespace that describes the group's pods."""
     count: Annotated[Integer, Between(1, 2**31 - 1)] = Field(json_schema_extra={"format": "int32"})
-    """How many pods."""
+    """Number of pods in the group."""
 
 
 class ProvisioningRequestSpec(SpecModel):
     """Which pods need capacity, and whether nodes are launched for them."""
 
     pod_sets: Annotated[tuple[PodSet, ...], Field(min_length=1, max_length=32)]
-    """The pods that start together."""
+    """The job's pods, in groups of identical pods."""
     provisioning_class_name: ObjectName
-    """best-effort-atomic-scale-up.autoscaling.x-k8s.io launches all missing nodes or none.
-    check-capacity.autoscaling.x-k8s.io only looks for free capacity on ready nodes. Joinery ignores any other class."""
+    """The class. Joinery handles only `best-effort-atomic-scale-up.autoscaling.x-k8s.io` and
+    `check-capacity.autoscaling.x-k8s.io`."""
     parameters: Annotated[dict[str, Annotated[str, Field(max_length=255)]], Field(max_length=100)] = Field(
         default_factory=dict
     )
-    """ValidUntilSeconds: the request fails if it is not provisioned this many seconds after its creation. noRetry:
-    "true" fails a check-capacity request at once if capacity is lacking. processorInstance: the request is meant for
-    another autoscaler. Other parameters are ignored."""
+    """The parameters. Joinery reads only `ValidUntilSeconds`, `noRetry` and `processorInstance`."""
 
     RULES = (CrossFieldRule("spec cannot be changed; create a new request instead", cel="self == oldSelf"),)
 
@@ -54,11 +52,9 @@ class ProvisioningRequestStatus(StatusModel):
     """How far the request is; written by the daemon."""
 
     conditions: Conditions = CONDITION_LIST
-    """Accepted: Joinery handles the request. Provisioned: ready nodes have capacity for all pods; if not, the message
-    says why. BookingExpired: the capacity is no longer reserved. Failed: ValidUntilSeconds or noRetry ended the
-    wait."""
+    """Progress of the request."""
     provisioning_class_details: dict[str, str] = Field(default_factory=dict)
-    """Values that a class passes on to the job. Joinery writes none."""
+    """Joinery leaves this empty."""
 
 
 class ProvisioningRequestManifest(SpecModel):
