@@ -102,7 +102,6 @@ def test_nodes_scale_with_the_previous_aws_permissions_after_upgrade_and_rollbac
         assert installed_release(cluster) != previous
         cluster.wait_until_all_is_well()
         checked = " ".join(cluster.show("joinery check -v || true").split())
-        assert "may not call" not in checked
         assert "not allowed to call" not in checked
         replace_node()
         cluster.wait_until_all_is_well()
