@@ -17,8 +17,9 @@ from agent.core.disruption.returning_nodes import release_if_superseded, return_
 from agent.core.disruption_blockers.blocker import DisruptionBlocker
 from agent.core.disruption_blockers.blocking_rules import find_data_blocker
 from agent.core.disruption_blockers.node_rules import do_not_repair_blocker
-from agent.core.draining import dead_nodes, fixed_workers, termination
+from agent.core.draining import dead_nodes, fixed_workers
 from agent.core.draining.drain_steps import DrainPlanner
+from agent.core.draining.termination import phases
 from agent.core.lifecycle import nodeclaims
 from agent.core.lifecycle.cordons import request_uncordon
 from agent.core.lifecycle.reconcile_results import ReconcileResult
@@ -107,7 +108,7 @@ def reconcile_deleted_claim(cluster: ClusterState, drains: DrainPlanner, claim: 
     # If data blocked the deletion until now, record that first, so that terminationGracePeriod counts from here.
     if annotation_updates := annotate_wait_for_data(cluster, claim, is_blocked=False):
         return ReconcileResult(annotation_updates)
-    return termination.next_step(cluster, claim, drains)
+    return phases.next_step(cluster, claim, drains)
 
 
 def _blocked_deletion_message(cluster: ClusterState, claim: NodeClaim, node: Node) -> str:

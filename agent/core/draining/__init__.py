@@ -3,7 +3,7 @@
 Each cycle decides a drain's next step anew from the snapshot. A rule that wants a pod or a node to wait returns a
 ``DrainBlocker``, which says what for.
 
-Start with ``termination``, which takes a deleted NodeClaim from the taint to the instance's termination.
+Start with the subpackage ``termination``, which takes a deleted NodeClaim from the taint to the instance's termination.
 ``fixed_workers`` does the same for a node that Joinery did not launch. Both call ``drain_steps``, which combines:
 
 * ``eviction_order``, ``next_evictions``: the basic types, which pods must be evicted, and in which order.

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.draining.termination import OUT_OF_SERVICE
+from agent.core.draining.termination.cleanup import OUT_OF_SERVICE
 from agent.model import actions as a
 from agent.model import names
 from agent.model.kubernetes import (
