@@ -19,7 +19,8 @@ from agent.core.disruption_blockers.recently_moved_pods import (
     backoffs_for_unused_replacements,
     evicted_requests,
 )
-from agent.core.draining import full_node_taints, load_balancer_draining, single_replica_rollback
+from agent.core.draining import full_node_taints, single_replica_rollback
+from agent.core.draining.load_balancers import exclusion
 from agent.core.draining.memory_leaks import failures_with_leak_advice, leak_records
 from agent.core.draining.out_of_memory_pods import consolidation_backoffs, find_crowded_out_pods
 from agent.core.exception_barrier import ExceptionBarrier
@@ -159,7 +160,7 @@ def _actions_in_order(
 
     disruptions: Sequence[Action] = disrupted.actions
     with barrier.guard("load balancers"):
-        disruptions = load_balancer_draining.with_exclusion_deferred(cluster, disrupted.actions)
+        disruptions = exclusion.with_exclusion_deferred(cluster, disrupted.actions)
     actions += disruptions
     with barrier.guard("nodes that are short of memory"):
         actions += full_node_taints.actions(cluster, disrupted.scheduled)

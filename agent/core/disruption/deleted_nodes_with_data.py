@@ -15,9 +15,10 @@ state (``find_partial_drain``), so that the node's ``Drain`` leaves them out. ``
 from typing import Final, NamedTuple
 
 from agent.core.disruption_blockers.unmovable_pods import pinned_host
-from agent.core.draining import load_balancer_draining
 from agent.core.draining.drain_steps import DrainPlanner
 from agent.core.draining.eviction_order import Drain, must_stop_before_termination
+from agent.core.draining.load_balancers import exclusion
+from agent.core.draining.load_balancers.targets import is_excluded
 from agent.core.draining.single_replica_overlap import why_eviction_is_unsafe
 from agent.core.draining.suspended_drains import is_drain_suspended, suspend_drain_step
 from agent.core.draining.workloads.pod_storage import has_data_to_lose
@@ -100,11 +101,11 @@ def _partial_drain_step(cluster: ClusterState, drains: DrainPlanner, node: Node)
 
 def _cordon_state(cluster: ClusterState, node: Node, drain: Drain | None) -> CordonState:
     """Return ``EXCLUDED`` to also take the node out of its load balancers, or ``CORDONED`` to leave it in them."""
-    if load_balancer_draining.is_excluded(node):
+    if is_excluded(node):
         return CordonState.EXCLUDED
     if drain is None or _has_exempt_pod_needing_load_balancer(cluster, node, drain):
         return CordonState.CORDONED
-    return CordonState.EXCLUDED if load_balancer_draining.should_be_excluded(cluster, drain) else CordonState.CORDONED
+    return CordonState.EXCLUDED if exclusion.should_be_excluded(cluster, drain) else CordonState.CORDONED
 
 
 def _has_exempt_pod_needing_load_balancer(cluster: ClusterState, node: Node, drain: Drain) -> bool:

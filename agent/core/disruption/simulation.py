@@ -24,7 +24,7 @@ from agent.core.consolidation.savings import Replacement
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.unmovable_pods import first_bare_pod, why_tied_to_node
-from agent.core.draining.load_balancer_draining import why_last_target
+from agent.core.draining.load_balancers.targets import why_last_target
 from agent.core.draining.pod_destinations import CAP_CODES
 from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node
 from agent.core.draining.workloads.workload_replicas import is_serving_replica

@@ -12,7 +12,7 @@ Start with the subpackage ``termination``, which takes a deleted NodeClaim from 
 * ``single_replica_*``, ``hand_over_obstacles``: workloads with one pod.
 * ``failing_replacement_pods``: replacement pods that do not start.
 * ``database_standbys``, ``databases_at_closing``, ``longhorn_turns``, ``disk_retention``: data.
-* ``load_balancer_draining``, ``target_group_membership``: traffic.
+* The subpackage ``load_balancers``, and ``target_group_membership``: traffic.
 * ``deadlines``: when waiting must end. ``delay_warnings``, ``pod_delays``: what the user is told meanwhile.
 
 Pods are also evicted from nodes that are not being removed: see ``dead_nodes``, and for nodes that run out of memory

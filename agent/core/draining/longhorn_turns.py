@@ -12,9 +12,9 @@ stored: the turn follows from the time.
 from datetime import timedelta
 from typing import Final
 
-from agent.core.draining import load_balancer_draining
 from agent.core.draining.drain_steps import DrainPlanner
 from agent.core.draining.eviction_order import Drain
+from agent.core.draining.load_balancers import exclusion
 from agent.core.draining.workloads.longhorn_replicas import may_have_last_replica
 from agent.core.state.cluster import ClusterState
 from agent.model.names import NodeName
@@ -54,4 +54,4 @@ def _waits_only_for_longhorn(cluster: ClusterState, drain: Drain) -> bool:
     if drain.node.name in cluster.partly_retained_nodes or not may_have_last_replica(cluster, drain.node.name):
         return False
     # A node that stays in its load balancers still waits for more than Longhorn.
-    return load_balancer_draining.exclusion_blocker(cluster, drain) is None
+    return exclusion.exclusion_blocker(cluster, drain) is None

@@ -10,10 +10,11 @@ A pod is "left pending" (``Drain.will_leave_pending``) if it will be evicted alt
 from collections.abc import Sequence
 from datetime import timedelta
 
-from agent.core.draining import eviction_order, load_balancer_draining
+from agent.core.draining import eviction_order
 from agent.core.draining.databases_at_closing import is_database
 from agent.core.draining.deadlines import is_out_of_time
 from agent.core.draining.eviction_order import Drain
+from agent.core.draining.load_balancers import late_requests
 from agent.core.draining.workloads import workload_replicas
 from agent.core.lifecycle.volume_drivers import is_ebs_controller
 from agent.core.scheduling.pod_classification import (
@@ -38,7 +39,7 @@ def due_pods(cluster: ClusterState, drain: Drain) -> list[Pod]:
     Pods that are rescheduled come first, then those that are left pending, and last those that only serve this node.
     The last two kinds also wait while a load balancer sends requests to the node. A deadline makes more pods due.
     """
-    gets_requests = load_balancer_draining.termination_blocker(cluster, drain) is not None
+    gets_requests = late_requests.termination_blocker(cluster, drain) is not None
     left_pending = [pod for pod in drain.pods_to_move if drain.will_leave_pending(pod)]
     has_pods_to_reschedule = len(left_pending) < len(drain.pods_to_move)
 

@@ -12,8 +12,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from agent.core.draining import load_balancer_draining
 from agent.core.draining.eviction_order import Drain, DrainBlocker
+from agent.core.draining.load_balancers import late_requests
 from agent.core.scheduling.pod_classification import find_pdbs_of, find_violated_pdb, is_active, pods_counted_by_pdbs
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod, PodDisruptionBudget
@@ -126,4 +126,4 @@ def _is_about_to_be_terminated(cluster: ClusterState, drain: Drain) -> bool:
         return False
     if cluster.untagged_instance_of(claim):
         return False  # Joinery never terminates an instance that has lost its tags
-    return load_balancer_draining.termination_blocker(cluster, drain) is None
+    return late_requests.termination_blocker(cluster, drain) is None

@@ -4,12 +4,12 @@ An Auto Scaling group does this for its instances, so a cluster that moves to Jo
 compares three things for every NodeClaim: the groups that its EC2NodeClass names, those that ``SetTargetGroups`` has
 recorded in the NodeClaim's annotation joinery.sh/target-groups, and those in which AWS lists the instance.
 
-``load_balancer_draining`` decides when a draining node may leave its groups. It then gets the exclusion label.
+``load_balancers.exclusion`` decides when a draining node may leave its groups. It then gets the exclusion label.
 """
 
 from collections.abc import Mapping
 
-from agent.core.draining.load_balancer_draining import has_other_target, is_excluded
+from agent.core.draining.load_balancers.targets import has_other_target, is_excluded
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.model.actions import SetTargetGroups
 from agent.model.kubernetes import NodeClaim

@@ -9,7 +9,7 @@ from agent.aws.bundled_instance_types import bundled_price_table
 from agent.core.decide import decide
 from agent.core.disruption_blockers.blocking_rules import find_first_blocker
 from agent.core.disruption_blockers.candidates import as_candidate
-from agent.core.draining.load_balancer_draining import why_last_target
+from agent.core.draining.load_balancers.targets import why_last_target
 from agent.core.draining.single_replica_blockers import why_not_consolidated
 from agent.core.explanations.nodes import explain_node
 from agent.core.state.cluster import ClusterState

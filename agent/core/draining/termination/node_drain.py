@@ -8,9 +8,11 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
-from agent.core.draining import delay_warnings, deleted_pools, eviction_order, load_balancer_draining, longhorn_turns
+from agent.core.draining import delay_warnings, deleted_pools, eviction_order, longhorn_turns
 from agent.core.draining.drain_steps import DrainPlanner, not_ready_pause_step
 from agent.core.draining.eviction_order import Drain, DrainBlocker
+from agent.core.draining.load_balancers import exclusion
+from agent.core.draining.load_balancers.targets import is_excluded
 from agent.core.draining.next_evictions import due_pods
 from agent.core.draining.suspended_drains import is_drain_suspended, suspend_drain_step
 from agent.core.draining.termination.conditions import deletion_reason, set_condition
@@ -73,7 +75,7 @@ def _cordon_request(cluster: ClusterState, drains: DrainPlanner, drain: Drain) -
     If all nodes with a Longhorn volume's replicas drain at once, they would wait for each other. So one of them *has
     the turn*: it is only tainted, and Longhorn takes it for a node that stays.
     """
-    must_keep_traffic = load_balancer_draining.exclusion_blocker(cluster, drain) is not None
+    must_keep_traffic = exclusion.exclusion_blocker(cluster, drain) is not None
     state = CordonState.CORDONED if must_keep_traffic else CordonState.EXCLUDED
     is_uncordoned_for_longhorn = longhorn_turns.has_turn(cluster, drains, drain)
     activity = "keeps its replicas while other nodes are removed" if is_uncordoned_for_longhorn else "is being drained"
@@ -85,7 +87,7 @@ def _is_ready_for_evictions(node: Node, cordon_request: CordonRequest) -> bool:
     """Return whether the request has been applied to the Node, so that replacement pods do not land on it."""
     if cordon_request.state is CordonState.CORDONED:
         return node.is_disrupted and node.unschedulable
-    return node.has_taint(names.DISRUPTED_TAINT) and load_balancer_draining.is_excluded(node)
+    return node.has_taint(names.DISRUPTED_TAINT) and is_excluded(node)
 
 
 def _unrecorded_deadline(claim: NodeClaim, drain: Drain) -> datetime | None:

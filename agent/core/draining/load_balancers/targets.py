@@ -1,0 +1,173 @@
+"""Tells which nodes load balancers send requests to, and whether they have other targets.
+
+Once a Service has a node port, any node may be a load balancer's target, because every node forwards to the Service's
+pods. Only target groups can be asked for their state. For other load balancers, a timer (loadBalancerSeconds) stands
+in.
+
+Joinery takes a node out with Kubernetes' exclusion label. That label without the annotation ``names.EXCLUDED_AT`` was
+set by somebody else, and nothing waits for it.
+"""
+
+from collections.abc import Collection
+from datetime import datetime, timedelta
+from typing import Final
+
+from agent.core.draining.eviction_order import Drain
+from agent.core.draining.workloads.service_endpoints import (
+    has_node_ports,
+)
+from agent.core.state.cluster import ClusterState
+from agent.core.state.node_disruptions import NodeDisruption
+from agent.model import names
+from agent.model.kubernetes import Node, NodeClaim
+from agent.model.target_groups import TargetGroup, group_name, target_groups_in
+from agent.model.times import parse_time
+
+LONGEST_DRAINING: Final = timedelta(hours=1)
+"""The longest deregistration delay that a target group can have. ``exclusion_time`` trusts no time further ahead."""
+
+
+def is_load_balancer_target(cluster: ClusterState, claim: NodeClaim | None, node: Node) -> bool:
+    """Return whether load balancers may send requests to the node, so that its drain has to consider them."""
+    if not cluster.snapshot.settings.load_balancer_seconds or node.ready != "True":
+        return False
+    if is_excluded(node) and exclusion_time(cluster, node) is None:
+        return False  # somebody other than Joinery keeps it out of load balancers
+    if claim is not None:
+        if not claim.is_true("Initialized"):
+            return False
+        if cluster.target_groups_of(claim) or target_groups_in(claim.meta):
+            return True
+    return cluster.once(has_node_ports) or bool(why_last_target(cluster, node))
+
+
+def is_working_target(cluster: ClusterState, drain: Drain) -> bool:
+    """Return whether the drain waits for load balancers at all: they may use the node, and it is not dead."""
+    disruption = drain.disruption
+    return not disruption.skips_graceful_drain and is_load_balancer_target(cluster, disruption.claim, drain.node)
+
+
+def is_excluded(node: Node) -> bool:
+    """Return whether the node has the label that takes it out of load balancers."""
+    return names.EXCLUDE_FROM_LOAD_BALANCERS in node.meta.labels
+
+
+def exclusion_time(cluster: ClusterState, node: Node) -> datetime | None:
+    """Return when Joinery excluded the node from load balancers, or None if it has not."""
+    excluded_at = parse_time(node.meta.annotations.get(names.EXCLUDED_AT, ""))
+    # A kubelet may edit its node's annotations, and a time far in the future would block the drain forever.
+    if excluded_at is None or excluded_at > cluster.snapshot.now + LONGEST_DRAINING:
+        return None
+    return excluded_at
+
+
+def reaction_time(cluster: ClusterState) -> timedelta:
+    """Return how long load balancers may take to start or stop using a target: the setting loadBalancerSeconds."""
+    return timedelta(seconds=cluster.snapshot.settings.load_balancer_seconds)
+
+
+def joined_groups(drain: Drain) -> tuple[str, ...]:
+    """Return the ARNs of the target groups in which Joinery has registered the node, and not yet deregistered it."""
+    claim = drain.disruption.claim
+    return target_groups_in(claim.meta) if claim is not None else ()
+
+
+# Are there other targets?
+
+
+def why_last_target(
+    cluster: ClusterState, node: Node, also_removed: Collection[str] = (), *, pods_move: bool = False
+) -> str:
+    """Return a message if a target group would have no healthy target without this node, else "".
+
+    Args:
+        cluster: The current state.
+        node: The node that is to be removed.
+        also_removed: The names of further nodes to be removed. Like draining and NotReady nodes, they do not count.
+        pods_move: Whether the pods that answer the health check move to another node, and make that one healthy.
+    """
+    groups = cluster.snapshot.target_groups
+    if not groups or not cluster.snapshot.settings.load_balancer_seconds:
+        return ""
+    claim = cluster.claim_of(node.name)
+    instance_id = cluster.instance_id_of_node(node.name)
+    for arn, group in groups.items():
+        is_unreadable = bool(group.fault) and not group.is_gone
+        if is_unreadable and claim is not None and arn in target_groups_in(claim.meta):
+            return f"target group {group_name(arn)} cannot be read, and may have no other healthy target"
+        serving_ids = _serving_targets(cluster, group)
+        if instance_id not in serving_ids:
+            continue
+        possible_ids = group.registered if pods_move else serving_ids
+        if not any(
+            other != instance_id and _remains_in_service(cluster, other, also_removed) for other in possible_ids
+        ):
+            kind = "healthy target" if group.healthy else "target"
+            return f"target group {group_name(arn)} has no other {kind}"
+    return ""
+
+
+def has_other_target(cluster: ClusterState, node: Node, group: TargetGroup) -> bool:
+    """Return whether the group has a healthy target, besides this node, that remains in service."""
+    instance_id = cluster.instance_id_of_node(node.name)
+    return any(other != instance_id and _remains_in_service(cluster, other, ()) for other in group.healthy)
+
+
+def first_target_healthy_at(cluster: ClusterState) -> datetime | None:
+    """Return from when on load balancers should use some worker that is in service, or None if there is none."""
+    out_of_service = cluster.once(nodes_out_of_service)
+    healthy_times: list[datetime] = []
+    for state_node in cluster.state_nodes():
+        node = state_node.node
+        claim = state_node.claim
+        if node is None or node.name in out_of_service or cluster.is_control_plane(node):
+            continue
+        ready_at = claim.changed_at("Initialized") if claim is not None else node.ready_since
+        healthy_times.append(ready_at + reaction_time(cluster) if ready_at is not None else cluster.snapshot.now)
+    return min(healthy_times, default=None)
+
+
+def nodes_out_of_service(cluster: ClusterState) -> set[str]:
+    """Return the names of the nodes that are draining, excluded or NotReady, whatever a health check still says."""
+    unusable_nodes = {str(node.name) for node in cluster.snapshot.nodes if is_excluded(node) or node.ready != "True"}
+    return unusable_nodes | cluster.once(draining_nodes).keys()
+
+
+def draining_nodes(cluster: ClusterState) -> dict[str, NodeDisruption]:
+    """Return the disruptions of the nodes whose drain has begun, by node name."""
+    return {
+        node.name: disruption for disruption, node in cluster.disruptions() if disruption.drain_started_at is not None
+    }
+
+
+def _serving_targets(cluster: ClusterState, group: TargetGroup) -> Collection[str]:
+    """Return the IDs of the instances that answer the group's requests."""
+    if group.healthy:
+        return group.healthy
+    # Without a healthy target, a load balancer sends requests to all. So a site works in spite of a wrong health check.
+    if cluster.once(_forwarded_ports).intersection(group.ports):
+        return group.unhealthy
+    return ()
+
+
+def _forwarded_ports(cluster: ClusterState) -> set[int]:
+    """Return the node ports that every node answers: those of Services with ``externalTrafficPolicy: Cluster``."""
+    ports: set[int] = set()
+    for service in cluster.snapshot.services:
+        if not service.is_local:
+            ports.update(service.node_ports)
+    return ports
+
+
+def _remains_in_service(cluster: ClusterState, instance_id: str, nodes_to_remove: Collection[str]) -> bool:
+    """Return whether the instance's node is in service, and is not to be removed. True if the instance is no node."""
+    node_names = cluster.once(_nodes_by_instance).get(instance_id, ())
+    return not any(name in nodes_to_remove or name in cluster.once(nodes_out_of_service) for name in node_names)
+
+
+def _nodes_by_instance(cluster: ClusterState) -> dict[str | None, list[str]]:
+    """Return the names of the nodes by instance ID. An instance that has joined again under a new name has two."""
+    node_names: dict[str | None, list[str]] = {}
+    for node in cluster.snapshot.nodes:
+        node_names.setdefault(cluster.instance_id_of_node(node.name), []).append(node.name)
+    return node_names
