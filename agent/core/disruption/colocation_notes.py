@@ -18,7 +18,8 @@ from agent.core.disruption_blockers.colocated_replicas import ColocatedReplicas
 from agent.core.disruption_blockers.unmovable_pods import pinned_host
 from agent.core.draining.single_replica_blockers import services_with_users
 from agent.core.draining.workloads.pod_storage import has_data_to_lose
-from agent.core.draining.workloads.workload_replicas import topmost_owner, why_tied_together
+from agent.core.draining.workloads.tied_pods import why_tied_together
+from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.scheduling.pod_classification import local_volumes_of
 from agent.core.scheduling.taints import tolerates
 from agent.core.state.cluster import ClusterState

@@ -26,8 +26,8 @@ from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.unmovable_pods import first_bare_pod, why_tied_to_node
 from agent.core.draining.load_balancers.targets import why_last_target
 from agent.core.draining.pod_destinations import CAP_CODES
+from agent.core.draining.workloads.replica_roles import is_serving_replica
 from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node
-from agent.core.draining.workloads.workload_replicas import is_serving_replica
 from agent.core.provisioning.scheduler import schedule
 from agent.core.provisioning.static_pools import plan_missing_replicas, with_final_nodeclaim
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult

@@ -14,8 +14,10 @@ from agent.core.draining import single_replica_blockers, single_replica_hand_ove
 from agent.core.draining.eviction_order import tolerates_drain_taint
 from agent.core.draining.workloads.awaited_replacements import find_unready_replacement
 from agent.core.draining.workloads.downtime_causes import DowntimeCause
+from agent.core.draining.workloads.replica_roles import is_serving_replica
 from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node, nodes_out_of_reach
-from agent.core.draining.workloads.workload_replicas import is_serving_replica, replicas_of, why_tied_together
+from agent.core.draining.workloads.tied_pods import why_tied_together
+from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.lifecycle.volume_drivers import why_volumes_block_drain
 from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.scheduling.pod_classification import (

@@ -15,8 +15,8 @@ lines, unless it tolerates all NoSchedule taints.
 from datetime import datetime, timedelta
 
 from agent.core.draining.eviction_order import EVICTED_WITHIN, Drain, shutdown_time
+from agent.core.draining.workloads.replica_roles import is_single_database
 from agent.core.draining.workloads.service_endpoints import services_of
-from agent.core.draining.workloads.workload_replicas import is_single_database
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import DELETED
 from agent.model.kubernetes import Pod

@@ -14,9 +14,9 @@ from typing import Final
 
 from agent.core.draining.workloads.downtime_causes import PDB_CAUSES, DowntimeCause, find_pdb_cause
 from agent.core.draining.workloads.pod_storage import always_allows_hand_over, is_disposable, sign_of_data
+from agent.core.draining.workloads.replica_roles import is_only_replica_wanted
 from agent.core.draining.workloads.service_endpoints import services_of
 from agent.core.draining.workloads.suggested_edits import SuggestedEdit, SuggestedFix
-from agent.core.draining.workloads.workload_replicas import is_only_replica_wanted
 from agent.core.scheduling.pod_classification import find_pdbs_of, is_expendable
 from agent.core.state.cluster import ClusterState
 from agent.model import names

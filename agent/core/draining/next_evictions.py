@@ -15,7 +15,7 @@ from agent.core.draining.databases_at_closing import is_database
 from agent.core.draining.deadlines import is_out_of_time
 from agent.core.draining.eviction_order import Drain
 from agent.core.draining.load_balancers import late_requests
-from agent.core.draining.workloads import workload_replicas
+from agent.core.draining.workloads import replica_roles, tied_pods, workload_replicas
 from agent.core.lifecycle.volume_drivers import is_ebs_controller
 from agent.core.scheduling.pod_classification import (
     is_active,
@@ -56,8 +56,8 @@ def due_pods(cluster: ClusterState, drain: Drain) -> list[Pod]:
     due += [pod for pod in candidates if is_ebs_controller(pod) and pod not in due and pod not in left_pending]
     if drain.disruption.deadline is not None:
         # Replicas need time to be evicted one by one, which a slow pod of a lower tier could use up.
-        non_databases = (pod for pod in candidates if not workload_replicas.is_single_database(cluster, pod))
-        due += [pod for pod in non_databases if pod not in due and workload_replicas.is_serving_replica(cluster, pod)]
+        non_databases = (pod for pod in candidates if not replica_roles.is_single_database(cluster, pod))
+        due += [pod for pod in non_databases if pod not in due and replica_roles.is_serving_replica(cluster, pod)]
         due += [pod for pod in drain.pods_to_move if pod not in due and is_out_of_time(cluster, drain, pod)]
     return [pod for pod in due if pod not in drain.spared_pods]  # ``pods_to_move`` may have added spared pods
 
@@ -65,12 +65,12 @@ def due_pods(cluster: ClusterState, drain: Drain) -> list[Pod]:
 def _first_within_tier(cluster: ClusterState, drain: Drain, tier: Sequence[Pod]) -> list[Pod]:
     """Return the pods of one eviction tier that are evicted first. Databases follow them, and webhooks come last."""
     # The replacements of the other pods may need an admission webhook.
-    pods = [pod for pod in tier if not workload_replicas.may_be_sole_webhook(cluster, pod)]
+    pods = [pod for pod in tier if not replica_roles.may_be_sole_webhook(cluster, pod)]
     if not pods:
         pods = list(tier)
 
     # A single-replica database runs until its possible clients have stopped, so that their last writes reach it.
-    clients = [pod for pod in pods if not workload_replicas.is_single_database(cluster, pod)]
+    clients = [pod for pod in pods if not replica_roles.is_single_database(cluster, pod)]
     if not clients:
         # ``is_single_database`` accepts any single replica with a volume, even a blog. ``is_database`` is stricter.
         clients = [pod for pod in pods if not is_database(pod)]
@@ -82,7 +82,7 @@ def _first_within_tier(cluster: ClusterState, drain: Drain, tier: Sequence[Pod])
 
 def _would_block_database_forever(cluster: ClusterState, drain: Drain, client: Pod) -> bool:
     """Return whether the client might never move while the database waits for it."""
-    if client.affinity or workload_replicas.why_tied_together(cluster, client):
+    if client.affinity or tied_pods.why_tied_together(cluster, client):
         return True  # its replacement may only be able to start where the database has moved
     return eviction_order.arrived_during_drain(drain.disruption, client) or is_pod_protected(cluster, client)
 

@@ -10,12 +10,14 @@ from agent.core.draining.eviction_order import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.load_balancers.exclusion import exclusion_wait
 from agent.core.draining.load_balancers.spare_replicas import can_wait_for_turn, has_replica_ahead, may_stop_serving
 from agent.core.draining.load_balancers.targets import exclusion_time, is_excluded, is_working_target, reaction_time
+from agent.core.draining.workloads.replica_roles import is_serving_replica
 from agent.core.draining.workloads.service_endpoints import (
     is_reached_via_own_node,
     takes_requests_at,
     target_groups_of,
 )
-from agent.core.draining.workloads.workload_replicas import is_serving_replica, last_change, replicas_of
+from agent.core.draining.workloads.workload_recovery import last_change
+from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Node, Pod
 from agent.model.target_groups import group_name

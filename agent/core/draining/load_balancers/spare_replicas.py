@@ -8,10 +8,11 @@ from agent.core.draining import single_replica_hand_over
 from agent.core.draining.eviction_order import Drain, wait_timeout
 from agent.core.draining.load_balancers.targets import draining_nodes, nodes_out_of_service
 from agent.core.draining.replica_turns import queue_position
+from agent.core.draining.workloads.replica_roles import is_serving_replica
 from agent.core.draining.workloads.service_endpoints import (
     takes_requests_at,
 )
-from agent.core.draining.workloads.workload_replicas import is_serving_replica, replicas_of
+from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.pod_classification import (
     is_active,
     pdbs_blocking_eviction,

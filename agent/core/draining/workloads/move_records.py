@@ -1,7 +1,7 @@
 """Records how many Ready pods each controller had before Joinery evicted some of them.
 
 Evicting a controller's pods is called a *move*. The move is complete once that many pods are Ready again. The records
-are stored in ``StoredState.replicas_before_drain``, and ``workload_replicas`` compares the current pods with them.
+are stored in ``StoredState.replicas_before_drain``, and ``workload_recovery`` compares the current pods with them.
 
 A controller has a record only while it is in ``StoredState.recent_moves``. Each cycle, the record is:
 
@@ -15,7 +15,8 @@ from datetime import datetime
 from typing import Final
 
 from agent.core.draining.eviction_order import deletion_requested_at
-from agent.core.draining.workloads.workload_replicas import Period, is_move_complete, replicas_of
+from agent.core.draining.workloads.workload_recovery import Period
+from agent.core.draining.workloads.workload_replicas import is_move_complete, replicas_of
 from agent.core.scheduling.pod_classification import is_active, needs_replacement_capacity, standbys_beside_primary
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import parse_time_annotation
