@@ -29,7 +29,7 @@ from agent.core.disruption_blockers.pod_rules import (
     blocked_by_unrepeatable_work,
 )
 from agent.core.disruption_blockers.unmovable_pods import find_stranded_pod
-from agent.core.draining.drain_steps import is_exempt_from_budgets
+from agent.core.draining.waiting_drains import is_exempt_from_budgets
 from agent.core.provisioning.provisioner import build_scheduling_input, may_launch
 from agent.core.scheduling.pod_classification import find_violated_pdb
 from agent.core.state import node_health

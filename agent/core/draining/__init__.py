@@ -15,6 +15,8 @@ Start with the subpackage ``termination``, which takes a deleted NodeClaim from 
 * The subpackage ``load_balancers``, and ``target_group_membership``: traffic.
 * ``deadlines``: when waiting must end. ``delay_warnings``, ``pod_delays``: what the user is told meanwhile.
 
+Other packages ask ``drain_cancellation`` whether to cancel a drain, and ``waiting_drains`` whether one only waits.
+
 Pods are also evicted from nodes that are not being removed: see ``dead_nodes``, and for nodes that run out of memory
 ``out_of_memory_pods``, ``full_node_taints``, ``untainted_full_workers`` and ``memory_leaks``.
 The subpackage ``workloads`` describes replicas, Services and storage for all of these.

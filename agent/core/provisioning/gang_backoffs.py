@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Final
 
-from agent.core.draining.drain_steps import waits_only_for_work
+from agent.core.draining.waiting_drains import waits_only_for_work
 from agent.core.scheduling.gangs import GANG_INCOMPLETE, Gang, gang_deadline, gang_timeout
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.pod_classification import PREEMPTION_TIMEOUT, is_expendable

@@ -1,0 +1,88 @@
+"""Finds optional drains that are stuck, so that their nodes return to service instead of staying cordoned.
+
+``returning_nodes`` asks this for each deleted NodeClaim, and does the canceling. "The timeout" is
+``eviction_order.wait_timeout``: how long a drain waits before it warns (the setting handOverSeconds).
+"""
+
+from agent.core.draining import (
+    eviction_order,
+    single_replica_blockers,
+)
+from agent.core.draining.drain_steps import drain_of, only_replica_blocker
+from agent.core.draining.eviction_order import Drain
+from agent.core.draining.workloads import (
+    awaited_replacements,
+    workload_recovery,
+    workload_replicas,
+)
+from agent.core.scheduling.pod_classification import (
+    find_violated_pdb,
+    is_active,
+)
+from agent.core.state.cluster import ClusterState
+from agent.core.state.node_disruptions import Urgency
+from agent.model.kubernetes import NodeClaim
+
+_SLOW_START_SHARE_OF_TIMEOUT = 0.9
+"""The share of the drain's timeout that a slowly starting pod gets, so the drain is canceled just before it warns."""
+
+
+def why_cancel_drain(cluster: ClusterState, claim: NodeClaim) -> str:
+    """Return why the NodeClaim's drain should be canceled, or "" if it should continue.
+
+    There are two cases. A consolidation has long waited for a Service's only pod, as after an autoscaler removed the
+    other. Or a PDB would block the drain until a closed NodePool opens, as when a new pod has taken the free capacity.
+    """
+    disruption = cluster.disruption_of(claim)
+    if disruption is None or disruption.drain_started_at is None:
+        return ""
+    if disruption.policy.urgency > Urgency.DRIFT:
+        return ""  # more urgent drains, as for expiry, repair or a deletion, are never canceled
+    waited = cluster.snapshot.now - disruption.drain_started_at
+    timeout = eviction_order.wait_timeout(cluster)
+    # Start at half of the timeout, so that the drain can be canceled before it becomes a warning.
+    if waited < timeout / 2:
+        return ""
+    drain = drain_of(cluster, claim)
+    if drain is None:
+        return ""
+
+    if message := _why_stuck_until_pool_opens(cluster, drain):
+        return message
+
+    if not disruption.is_consolidation_without_deadline or waited < timeout:
+        return ""
+    for pod in drain.pods_to_move:
+        expects_another_replica = workload_replicas.replicas_of(cluster, pod.owner_uid).lacks_replacement
+        if not expects_another_replica and only_replica_blocker(cluster, drain, pod):
+            return single_replica_blockers.describe_only_replica(cluster, pod)
+    return ""
+
+
+def _why_stuck_until_pool_opens(cluster: ClusterState, drain: Drain) -> str:
+    """Return a message if the NodePool is closed, a PDB blocks the drain, and nothing changes any more; else ""."""
+    disruption = drain.disruption
+    is_due_for_maintenance = disruption.policy.ec2_deadline is not None
+    if (
+        disruption.skips_graceful_drain
+        or is_due_for_maintenance
+        or not eviction_order.lasts_until_pool_opens(cluster, drain)
+    ):
+        return ""
+    violation = find_violated_pdb(cluster, drain.pods_to_move)
+    if violation is None:
+        return ""
+    if not all(map(is_active, drain.pods_to_move)):
+        return ""  # a pod is terminating, so the drain is still making progress
+
+    timeout = eviction_order.wait_timeout(cluster)
+    workloads = (workload_replicas.replicas_of(cluster, pod.owner_uid) for pod in drain.pods_to_move)
+    last_change_at = max(workload_recovery.last_change(workload, drain.began_at) for workload in workloads)
+    cancel_at = last_change_at + timeout / 2
+    if cluster.once(awaited_replacements.find_unready_replacement):
+        # A replacement pod that starts slowly may yet satisfy the PDB.
+        cancel_at = max(cancel_at, drain.began_at + timeout * _SLOW_START_SHARE_OF_TIMEOUT)
+    if cluster.snapshot.now < cancel_at:
+        return ""
+    pdb, _ = violation
+    return f"PodDisruptionBudget {pdb.key} blocks evictions until the NodePool's shutdown ends"
