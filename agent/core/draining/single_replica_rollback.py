@@ -12,13 +12,13 @@ still runs, because ``failing_replacement_pods`` delays its termination. A rollb
 Only a pod whose containers have never run is rolled back, so no other version of its program can have changed its data.
 The old node may be Joinery's, or a fixed worker: one that Joinery did not launch, and that `joinery replace` drains.
 
-Only the ``ROLLBACK_ANNOTATIONS`` record a rollback. They are absent before step 1, younger than ``ROLLBACK_TIMEOUT`` in
-steps 2 and 3, and stay until ``_clean_up`` ends step 4. Between an eviction and the next pod, ``current_rollbacks`` has
-no pod to return, so ``_awaits_recreated_pod`` covers that gap.
+Only the ``ROLLBACK_ANNOTATIONS`` record a rollback, and ``_phase_of`` reads them. Between an eviction and the next pod,
+``current_rollbacks`` has no pod to return, so ``_awaits_recreated_pod`` covers that gap.
 """
 
 from collections.abc import Collection, Iterable, Iterator
 from datetime import timedelta
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from agent.core.draining.single_replica_hand_over import released_predecessor
@@ -53,6 +53,17 @@ ROLLBACK_ANNOTATIONS: Final = (names.REPLICA_RETURN_REASON, names.REPLICA_RETURN
 """The annotations that record why and when a rollback to a node began."""
 
 
+class _Phase(Enum):
+    """How far the rollback to an old node has come."""
+
+    NOT_BEGUN = auto()
+    """The node has no ``ROLLBACK_ANNOTATIONS``: step 1 has not happened, or ``_clean_up`` has ended step 4."""
+    RETURNING = auto()
+    """Step 1 happened less than ``ROLLBACK_TIMEOUT`` ago. Steps 2 and 3 run for as long as the pod is Pending."""
+    OVER = auto()
+    """That time has passed, whether or not the pod is back. Only step 4 remains, and no new rollback begins."""
+
+
 class ReplicaRollback(NamedTuple):
     """A single replica that is being rolled back."""
 
@@ -81,7 +92,7 @@ def current_rollbacks(cluster: ClusterState) -> list[ReplicaRollback]:
     Only one old node at a time takes pods back. If two were uncordoned, each might get the other's pod.
     """
     rollbacks = _needed_rollbacks(cluster)
-    in_progress = [rollback for rollback in rollbacks if _is_rolling_back_to(cluster, rollback.old_node)]
+    in_progress = [rollback for rollback in rollbacks if _phase_of(cluster, rollback.old_node) is _Phase.RETURNING]
     if cluster.once(_awaits_recreated_pod) or in_progress:
         rollbacks = in_progress
     first_node_name = min((rollback.old_node.name for rollback in rollbacks), default=None)
@@ -119,18 +130,29 @@ def _should_roll_back(cluster: ClusterState, pod: Pod, old_node: Node) -> bool:
     if not pod_fits_node(cluster, pod, old_node, lasting_taints):
         return False
 
-    if _annotated_meta(cluster, old_node).annotations.get(names.REPLICA_RETURNED_AT):
-        return _is_rolling_back_to(cluster, old_node)  # a rollback that has timed out does not begin again
+    match _phase_of(cluster, old_node):
+        case _Phase.NOT_BEGUN:
+            return _has_failed_to_start(cluster, pod) and _may_keep(cluster, old_node)
+        case _Phase.RETURNING:
+            return True
+        case _Phase.OVER:
+            return False
+
+
+def _has_failed_to_start(cluster: ClusterState, pod: Pod) -> bool:
     if not has_start_error(pod) or pod.started_at is None:
         return False
-    return cluster.snapshot.now - pod.started_at >= START_ERROR_TIMEOUT and _may_keep(cluster, old_node)
+    return cluster.snapshot.now - pod.started_at >= START_ERROR_TIMEOUT
 
 
-def _is_rolling_back_to(cluster: ClusterState, old_node: Node) -> bool:
-    """Return whether a rollback to the node began less than ``ROLLBACK_TIMEOUT`` ago."""
-    began_at = parse_time_annotation(_annotated_meta(cluster, old_node), names.REPLICA_RETURNED_AT)
-    # With ``abs``, a time far in the future does not count as a rollback either.
-    return began_at is not None and abs(cluster.snapshot.now - began_at) < ROLLBACK_TIMEOUT
+def _phase_of(cluster: ClusterState, old_node: Node) -> _Phase:
+    meta = _annotated_meta(cluster, old_node)
+    if not meta.annotations.get(names.REPLICA_RETURNED_AT):
+        return _Phase.NOT_BEGUN
+    began_at = parse_time_annotation(meta, names.REPLICA_RETURNED_AT)
+    # With ``abs``, a time far in the future does not count as recent either.
+    is_recent = began_at is not None and abs(cluster.snapshot.now - began_at) < ROLLBACK_TIMEOUT
+    return _Phase.RETURNING if is_recent else _Phase.OVER
 
 
 def _awaits_recreated_pod(cluster: ClusterState) -> bool:
@@ -138,7 +160,7 @@ def _awaits_recreated_pod(cluster: ClusterState) -> bool:
     for node_name, owner_uids in cluster.once(single_replicas_by_old_node).items():
         old_node = cluster.once(nodes_by_name).get(node_name)
         is_pod_missing = any(replicas_of(cluster, owner_uid).uncreated_replacements for owner_uid in owner_uids)
-        if old_node is not None and is_pod_missing and _is_rolling_back_to(cluster, old_node):
+        if old_node is not None and is_pod_missing and _phase_of(cluster, old_node) is _Phase.RETURNING:
             return True
     return False
 
@@ -181,7 +203,7 @@ def actions(cluster: ClusterState, changed_claims: Collection[str]) -> Iterator[
     for rollback in rollbacks:
         yield from _evict_from_failed_node(cluster, rollback)
     for node in cluster.snapshot.nodes:
-        if _annotated_meta(cluster, node).annotations.get(names.REPLICA_RETURNED_AT):
+        if _phase_of(cluster, node) is not _Phase.NOT_BEGUN:
             yield from _clean_up(cluster, node, changed_claims)
 
 
@@ -213,7 +235,9 @@ def rollback_cordons(cluster: ClusterState) -> dict[str, CordonRequest]:
 
 def _has_rollback_begun(cluster: ClusterState, old_nodes: Iterable[Node]) -> bool:
     """Return whether a rollback to one of these nodes is in progress, or any rollback is between two pods."""
-    return any(_is_rolling_back_to(cluster, node) for node in old_nodes) or cluster.once(_awaits_recreated_pod)
+    return any(_phase_of(cluster, node) is _Phase.RETURNING for node in old_nodes) or cluster.once(
+        _awaits_recreated_pod
+    )
 
 
 def _cancel_drain(cluster: ClusterState, rollback: ReplicaRollback) -> Action:
@@ -239,11 +263,16 @@ def _protecting_annotation(claim: NodeClaim) -> str:
 def _failed_node(cluster: ClusterState, rollback: ReplicaRollback) -> Node | None:
     """Return the node on which the pod has failed, but None until the old node is ready to take the pod back."""
     pod, old_node = rollback
-    old_meta = _annotated_meta(cluster, old_node)
-    is_drain_canceled = bool(old_meta.annotations.get(names.REPLICA_RETURNED_AT)) and old_meta.deleted_at is None
-    if not has_start_error(pod) or not is_drain_canceled or old_node.unschedulable or old_node.is_disrupted:
+    if not has_start_error(pod) or not _is_back_in_service(cluster, old_node):
         return None
     return cluster.once(nodes_by_name).get(pod.node_name)
+
+
+def _is_back_in_service(cluster: ClusterState, old_node: Node) -> bool:
+    """Return whether step 1 has taken effect: the drain is canceled, and the node accepts pods again."""
+    if _phase_of(cluster, old_node) is _Phase.NOT_BEGUN or _annotated_meta(cluster, old_node).deleted_at is not None:
+        return False
+    return not (old_node.unschedulable or old_node.is_disrupted)
 
 
 def _rollback_reason(rollback: ReplicaRollback) -> Reason:
@@ -284,7 +313,8 @@ def _clean_up(cluster: ClusterState, node: Node, changed_claims: Collection[str]
 
 def _is_long_empty(cluster: ClusterState, claim: NodeClaim, node: Node) -> bool:
     """Return whether the rollback to the node is over, and no pod has run there for ``MIN_EMPTY_TIME``."""
-    if claim.meta.deleted_at is not None or claim.name in cluster.snapshot.busy or _is_rolling_back_to(cluster, node):
+    is_returning = _phase_of(cluster, node) is _Phase.RETURNING
+    if claim.meta.deleted_at is not None or claim.name in cluster.snapshot.busy or is_returning:
         return False
     last_pod_event_at = claim.last_pod_event_at
     if last_pod_event_at is not None and cluster.snapshot.now - last_pod_event_at < MIN_EMPTY_TIME:
