@@ -4,6 +4,13 @@
 instead. A *fixed worker* is a node that Joinery did not launch. It has no NodeClaim.
 
 ``existing_nodes`` calls one of the three public functions for each NodeClaim, and for each fixed worker to be drained.
+
+Each check for data applies the same rules (``find_data_blockers``). The checks differ in what there is left to lose:
+
+* ``find_data_blocker``: the pods may still run, so data that ends with a pod, as in its memory, counts too.
+* The same with ``is_dead``: the instance is stopped, so only data on its disks counts.
+* ``find_deletion_blocker``: chooses between those two by the instance's state. It also lets a deletion go ahead if the
+  instance is gone, EC2 takes it anyway, or the user has agreed to lose the data.
 """
 
 from msgspec.structs import replace
@@ -19,7 +26,7 @@ from agent.core.disruption_blockers.blocking_rules import find_data_blocker
 from agent.core.disruption_blockers.node_rules import do_not_repair_blocker
 from agent.core.draining import dead_nodes, fixed_workers
 from agent.core.draining.drain_steps import DrainPlanner
-from agent.core.draining.termination import phases
+from agent.core.draining.termination import phases as termination_phases
 from agent.core.lifecycle import nodeclaims
 from agent.core.lifecycle.cordons import request_uncordon
 from agent.core.lifecycle.reconcile_results import ReconcileResult
@@ -37,38 +44,49 @@ def reconcile_claim(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult:
 
     A stopped or unhealthy instance is normally replaced. If its node has data, the user gets a warning instead.
     """
-    instance = cluster.instance_of_claim(claim)
     node = cluster.node_of(claim)
     # A deleted Node needs no data check here: its NodeClaim is deleted next, and ``reconcile_deleted_claim`` checks.
     live_node = node if node is not None and node.meta.deleted_at is None else None
 
-    is_stopped = instance is not None and instance.state == "stopped"
     # This must come first, because ``nodeclaims`` deletes the NodeClaim of a stopped instance.
-    if is_stopped and live_node is not None:
-        blocker = _blocker_of_stopped_instance(cluster, claim, live_node)
-        if blocker is not None:
-            message = f"the instance of node {live_node.name} is stopped. Start it again: Joinery does not replace it"
-            warning = _warn_node_not_removed(live_node, message, blocker)
-            return replace(warning, actions=dead_nodes.evict_stateless_pods(cluster, claim))
+    if live_node is not None and (warning := _retain_stopped_node(cluster, claim, live_node)) is not None:
+        return warning
 
     # A test node, such as that of `joinery try`, has a lifecycle of its own.
     result = (
         nodeclaims.next_test_node_step(cluster, claim) if claim.is_test_node else nodeclaims.next_step(cluster, claim)
     )
-
-    # A deletion for bad health is withheld if the node has data. Deletions for any other reason go ahead.
-    deletion_reasons = [action.reason for action in result.actions if isinstance(action, DeleteClaim)]
-    health_problems = [reason for reason in deletion_reasons if reason.code == UNHEALTHY]
-    if health_problems and live_node is not None:
-        blocker = find_data_blocker(cluster, live_node)
-        if blocker is not None:
-            message = f"{health_problems[0].message}. Fix its instance: Joinery does not replace it"
-            return _warn_node_not_removed(live_node, message, blocker)
+    if live_node is not None and (warning := _retain_unhealthy_node(cluster, live_node, result)) is not None:
+        return warning
 
     # The instance failed an EC2 status check but is not being replaced, so its pods without data must run elsewhere.
     if claim.uid in cluster.snapshot.in_process_state.failed_checks and not claim.is_being_removed:
         return replace(result, actions=(*result.actions, *dead_nodes.evict_stateless_pods(cluster, claim)))
     return result
+
+
+def _retain_stopped_node(cluster: ClusterState, claim: NodeClaim, node: Node) -> ReconcileResult | None:
+    """Return a warning, and evictions of the pods without data, if the instance is stopped and must stay; else None."""
+    if not _is_stopped(cluster, claim) or (blocker := _blocker_of_stopped_instance(cluster, claim, node)) is None:
+        return None
+    message = f"the instance of node {node.name} is stopped. Start it again: Joinery does not replace it"
+    warning = _warn_node_not_removed(node, message, blocker)
+    return replace(warning, actions=dead_nodes.evict_stateless_pods(cluster, claim))
+
+
+def _retain_unhealthy_node(cluster: ClusterState, node: Node, step: ReconcileResult) -> ReconcileResult | None:
+    """Return a warning if the step deletes a node with data for bad health, else None. Other deletions go ahead."""
+    deletion_reasons = [action.reason for action in step.actions if isinstance(action, DeleteClaim)]
+    health_problems = [reason for reason in deletion_reasons if reason.code == UNHEALTHY]
+    if not health_problems or (blocker := find_data_blocker(cluster, node)) is None:
+        return None
+    message = f"{health_problems[0].message}. Fix its instance: Joinery does not replace it"
+    return _warn_node_not_removed(node, message, blocker)
+
+
+def _is_stopped(cluster: ClusterState, claim: NodeClaim) -> bool:
+    instance = cluster.instance_of_claim(claim)
+    return instance is not None and instance.state == "stopped"
 
 
 def _blocker_of_stopped_instance(cluster: ClusterState, claim: NodeClaim, node: Node) -> DisruptionBlocker | None:
@@ -85,37 +103,42 @@ def _blocker_of_stopped_instance(cluster: ClusterState, claim: NodeClaim, node: 
 
 def reconcile_deleted_claim(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim) -> ReconcileResult:
     """Return the next step of a deleted NodeClaim: its node returns to the pool, is kept for its data, or drains."""
-    # A deletion cannot be undone, so a node that returns gets a new NodeClaim, which then supersedes this one.
-    result = return_to_pool(cluster, claim) or release_if_superseded(cluster, claim)
-    if result is not None:
-        return result
+    return (
+        # A deletion cannot be undone, so a node that returns gets a new NodeClaim, which then supersedes this one.
+        return_to_pool(cluster, claim)
+        or release_if_superseded(cluster, claim)
+        or _wait_for_data(cluster, drains, claim)
+        or _end_wait_for_data(cluster, claim)
+        or termination_phases.next_step(cluster, claim, drains)
+    )
 
+
+def _wait_for_data(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim) -> ReconcileResult | None:
+    """Return the step of a deleted NodeClaim whose node is kept for its data, or None if nothing blocks its drain."""
     node = cluster.node_of(claim)
-    if node is not None and (blocker := find_deletion_blocker(cluster, claim)) is not None:
-        message = _blocked_deletion_message(cluster, claim, node)
-        # If the Node object is deleted too, its pods without data are drained meanwhile.
-        partial_drain = deleted_nodes_with_data.next_step(cluster, drains, claim, node)
-        actions = (
-            *annotate_wait_for_data(cluster, claim, is_blocked=True),
-            *dead_nodes.evict_stateless_pods(cluster, claim),
-            *partial_drain.actions,
-        )
-        warning = _warn_node_not_removed(node, message, blocker)
-        return replace(
-            warning, actions=actions, next_at=partial_drain.next_at, cordon_request=partial_drain.cordon_request
-        )
+    if node is None or (blocker := find_deletion_blocker(cluster, claim)) is None:
+        return None
+    message = _blocked_deletion_message(cluster, claim, node)
+    # If the Node object is deleted too, its pods without data are drained meanwhile.
+    partial_drain = deleted_nodes_with_data.next_step(cluster, drains, claim, node)
+    actions = (
+        *annotate_wait_for_data(cluster, claim, is_blocked=True),
+        *dead_nodes.evict_stateless_pods(cluster, claim),
+        *partial_drain.actions,
+    )
+    warning = _warn_node_not_removed(node, message, blocker)
+    return replace(warning, actions=actions, next_at=partial_drain.next_at, cordon_request=partial_drain.cordon_request)
 
-    # If data blocked the deletion until now, record that first, so that terminationGracePeriod counts from here.
-    if annotation_updates := annotate_wait_for_data(cluster, claim, is_blocked=False):
-        return ReconcileResult(annotation_updates)
-    return phases.next_step(cluster, claim, drains)
+
+def _end_wait_for_data(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult | None:
+    """Return the step that records the end of a wait for data, from which terminationGracePeriod counts; else None."""
+    annotation_updates = annotate_wait_for_data(cluster, claim, is_blocked=False)
+    return ReconcileResult(annotation_updates) if annotation_updates else None
 
 
 def _blocked_deletion_message(cluster: ClusterState, claim: NodeClaim, node: Node) -> str:
     """Return the start of the warning that a node is not removed, although it or its NodeClaim is deleted."""
-    instance = cluster.instance_of_claim(claim)
-    is_stopped = instance is not None and instance.state == "stopped"
-    stopped_suffix = " and its instance is stopped" if is_stopped else ""
+    stopped_suffix = " and its instance is stopped" if _is_stopped(cluster, claim) else ""
 
     is_pool_deleted = claim.pool is not None and cluster.pool_of(claim) is None
     if is_pool_deleted and node.meta.deleted_at is None:
