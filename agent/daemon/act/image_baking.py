@@ -22,10 +22,12 @@ import structlog
 
 from agent import wire
 from agent.aws import errors as aws
-from agent.aws.create_fleet import FleetResponse, avoid_after_capacity_error
+from agent.aws.create_fleet import FleetResponse
+from agent.aws.offerings_to_avoid import avoid_after_capacity_error
 from agent.core.state.cluster import object_ref
 from agent.daemon.act.effect_registry import EffectContext, effect
-from agent.daemon.act.launching import as_pending_instance, ensure_template
+from agent.daemon.act.launch_outcomes import as_pending_instance
+from agent.daemon.act.launching import ensure_template
 from agent.daemon.watches import CLASSES
 from agent.join.errors import UserDataRenderError
 from agent.kube import api_paths

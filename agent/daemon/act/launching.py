@@ -9,26 +9,24 @@ The steps, in an order that must not change:
    a later cycle resends the intent with the same token, and EC2 returns the same instance.
 5. In a later cycle, write the instance to the NodeClaim's status.
 
-Nothing is retried here. If EC2 rejects a request, ``context.learn`` tells the next decision which offerings (instance
-type, zone and capacity type) to avoid, and when the next attempt is due. Each ``@effect`` function makes one write.
+Nothing is retried here. ``launch_outcomes`` passes EC2's response on to the next decision. Each ``@effect`` function
+makes one write.
 
 A *baked image* is an AMI that Joinery has prepared from a base image. A *test node* runs no workloads: it either tries
 a baked image before pods use it, or is launched by `joinery try`.
 """
 
-from collections.abc import Iterable
-from datetime import datetime, timedelta
+from datetime import timedelta
 
 import msgspec
-import structlog
 
 from agent import wire
-from agent.aws import create_fleet as fleet
 from agent.aws import errors as aws
-from agent.aws.create_fleet import FleetError, FleetResponse, LaunchedInstance, avoid_after_capacity_error, client_token
+from agent.aws.create_fleet import FleetResponse, client_token
 from agent.aws.launch_templates import TemplateContent, interfaces_with_efa, with_shutdown_behavior
+from agent.aws.offerings_to_avoid import should_try_other_offerings
 from agent.core.lifecycle.nodeclaim_ready_condition import with_ready_condition
-from agent.core.state.backoffs import exponential_delay
+from agent.daemon.act import launch_outcomes
 from agent.daemon.act.effect_registry import EffectContext, effect
 from agent.daemon.watches import CLAIMS
 from agent.join.userdata import includes_identity_proof
@@ -36,20 +34,14 @@ from agent.kube import api_paths
 from agent.kube import errors as kube
 from agent.model import names
 from agent.model.actions import AdoptMachine, ContinueLaunch, Launch, NodeClaimDraft, ObjectRef, RecordLaunch
-from agent.model.ec2 import DEDICATED, CapacityError, CapacityType, FleetOverride, Instance, LaunchRequest
+from agent.model.ec2 import DEDICATED, CapacityType, FleetOverride, LaunchRequest
 from agent.model.kubernetes import Condition, NodeClaim
 from agent.model.names import ClassName, PoolName
-from agent.model.plan import ActionResult, LastLaunchError
-from agent.model.reasons import Reason, ReasonCode
+from agent.model.plan import ActionResult
 from agent.model.scheduling_constraints import single_required_value
-
-log = structlog.get_logger(__name__)
 
 ENCLAVE_RESOURCE = "eks.amazonaws.com/nitro-sandbox"
 """As in Karpenter, a node for pods that request this resource has Nitro Enclaves enabled."""
-FIRST_RETRY_DELAY = timedelta(seconds=5)
-"""The wait before a failed launch is retried with the same offerings. It doubles with each attempt."""
-MAX_RETRY_DELAY = timedelta(minutes=2)
 
 
 @effect
@@ -219,8 +211,8 @@ def _start_attempt(
     try:
         template_id, template_version = ensure_template(context, content)
     except aws.AwsError as error:
-        if fleet.should_try_other_offerings(error, _time_waited(context, attempt.claim)):
-            _avoid_pool(context, attempt, error)
+        if should_try_other_offerings(error, _time_waited(context, attempt.claim)):
+            launch_outcomes.avoid_pool(context, attempt.pool, attempt.reservation, error)
         raise
 
     request = LaunchRequest(
@@ -238,19 +230,6 @@ def _start_attempt(
     )
     write_intent(context, attempt.claim, request)
     _send_request(context, attempt.claim, request, is_retry=attempt.number > 1)
-
-
-def _avoid_pool(context: EffectContext, attempt: _Attempt, error: aws.AwsError) -> None:
-    """Avoid the NodePool's offerings for a while, because its launch template keeps failing."""
-    pool_error = CapacityError(
-        "",  # any capacity type
-        _avoid_until(context),
-        reservation=attempt.reservation,
-        code=error.code,
-        pool=attempt.pool,
-        message=str(error),
-    )
-    _avoid_offerings(context, [pool_error])
 
 
 def _with_claim_settings(content: TemplateContent, claim: NodeClaim) -> TemplateContent:
@@ -299,73 +278,20 @@ def _instance_tags(
 
 
 def _send_request(context: EffectContext, claim: ObjectRef, request: LaunchRequest, *, is_retry: bool) -> None:
-    """Send a launch request to EC2, and record the new instance or the rejection.
+    """Send a launch request to EC2, and record the outcome. Raises the error if the same request must be sent again.
 
-    ``is_retry`` means that an earlier request for this NodeClaim has failed. An error leads to one of three outcomes:
-    * EC2 has certainly launched nothing: the rejection is recorded, and a later cycle starts a new attempt.
-    * That is not certain, as after a timeout: the error is raised, and a later cycle sends the same request again.
-    * That is not certain, but the NodeClaim has waited too long: its offerings are avoided, and it is given up.
+    ``is_retry`` means that an earlier request for this NodeClaim has failed.
     """
     sent_at = context.clock()
     failing_for = _time_waited(context, claim) if is_retry else timedelta(0)
     try:
         response = create_fleet(context, claim, request)
-    except aws.CapacityUnavailable as error:
-        _avoid_offerings(context, _unavailable_offerings(context, request, [FleetError(error.code, str(error))]))
-        _record_rejection(context, claim, request, error)
     except aws.AwsError as error:
-        has_failed_too_long = fleet.should_try_other_offerings(error, failing_for)
-        if has_failed_too_long:
-            offerings = fleet.avoid_after_failed_request(request, error, context.clock(), _avoid_until(context))
-            _avoid_offerings(context, offerings)
-
-        is_definite_rejection = isinstance(error, aws.Gone | aws.Invalid | aws.Denied)
-        if is_definite_rejection:
-            _record_rejection(context, claim, request, error, has_avoided_offerings=has_failed_too_long)
-        elif has_failed_too_long:
-            _report_rejection(context, claim, request, error)  # the next decision deletes the NodeClaim
-        else:
+        if launch_outcomes.should_resend(error, failing_for):
             raise
+        launch_outcomes.record_failed_request(context, claim, request, error, failing_for)
     else:
-        _record_response(context, claim, request, response, sent_at, failing_for)
-
-
-def _record_response(
-    context: EffectContext,
-    claim: ObjectRef,
-    request: LaunchRequest,
-    response: FleetResponse,
-    sent_at: datetime,
-    failing_for: timedelta,
-) -> None:
-    """Record CreateFleet's response, which may list errors for some offerings even if it has an instance."""
-    # A capacity reservation that no longer exists counts as a lack of capacity.
-    capacity_kinds = (aws.CapacityUnavailable, aws.Gone) if request.reservation else (aws.CapacityUnavailable,)
-    until = _avoid_until(context)
-    capacity_errors = [error for error in response.errors if error.kind in capacity_kinds]
-    _avoid_offerings(context, _unavailable_offerings(context, request, capacity_errors))
-
-    if response.instance is not None:
-        context.instance_poller.record_launch(as_pending_instance(response.instance, request, sent_at))
-    elif response.failure is not None:
-        other_errors = (error for error in response.errors if error.kind not in capacity_kinds)
-        persistent = [error for error in other_errors if fleet.should_try_other_offerings(error.error, failing_for)]
-        _avoid_offerings(context, fleet.avoid_after_failed_offerings(request, persistent, context.clock(), until))
-        _record_rejection(context, claim, request, response.failure, has_avoided_offerings=bool(persistent))
-
-
-def _unavailable_offerings(
-    context: EffectContext, request: LaunchRequest, errors: Iterable[FleetError]
-) -> list[CapacityError]:
-    """Return the offerings to avoid after EC2 has responded to the request with these capacity errors."""
-    tests_baked_image = request.tags.get(names.TAG_CLAIM, "").endswith(names.TEST_NODE_SUFFIX)
-    offerings: list[CapacityError] = []
-    for error in errors:
-        # A quota that is exhausted for a test node may be available again by the time that a pod needs it.
-        if tests_baked_image and error.code in aws.QUOTA_CODES:
-            continue
-        offerings.extend(avoid_after_capacity_error(request, error, _avoid_until(context)))
-    return offerings
+        launch_outcomes.record_response(context, claim, request, response, sent_at, failing_for)
 
 
 def _time_waited(context: EffectContext, claim: ObjectRef) -> timedelta:
@@ -377,72 +303,3 @@ def _time_waited(context: EffectContext, claim: ObjectRef) -> timedelta:
     if not isinstance(cached, NodeClaim) or cached.is_test_node or cached.meta.created_at is None:
         return timedelta(0)
     return context.clock() - cached.meta.created_at
-
-
-def _avoid_until(context: EffectContext) -> datetime:
-    """Return the time until which to avoid an offering that has just failed."""
-    return context.clock() + timedelta(seconds=context.capacity_error_seconds)
-
-
-def _avoid_offerings(context: EffectContext, errors: Iterable[CapacityError]) -> None:
-    """Tell later decisions not to launch the offerings that these errors name."""
-    distinct_errors = tuple(dict.fromkeys(errors))
-    if distinct_errors:
-        context.learn(ActionResult(capacity_errors=distinct_errors))
-
-
-def _record_rejection(
-    context: EffectContext,
-    claim: ObjectRef,
-    request: LaunchRequest,
-    error: aws.AwsError,
-    *,
-    has_avoided_offerings: bool = False,
-) -> None:
-    """Record and report that EC2 rejected the request, and set the time of the next attempt (None means at once).
-
-    ``has_avoided_offerings`` means that the caller has ruled out offerings for a reason other than a lack of capacity.
-    """
-    now = context.clock()
-    lacks_capacity = isinstance(error, aws.CapacityUnavailable)
-    needs_new_token_or_template = isinstance(error, aws.TokenSpent) or error.code.startswith("InvalidLaunchTemplate")
-    # After a failure with a baked image, the next request falls back to the base image.
-    used_baked_image = any(override.base_image_id for override in request.overrides)
-    lost_reservation = isinstance(error, aws.Gone) and bool(request.reservation)
-    # Backing off only helps if the next request will be the same as this one.
-    next_request_differs = (
-        has_avoided_offerings or lacks_capacity or needs_new_token_or_template or used_baked_image or lost_reservation
-    )
-
-    backoff = exponential_delay(FIRST_RETRY_DELAY, MAX_RETRY_DELAY, request.attempt) * context.random.uniform(0.5, 1.0)
-    launch_error = LastLaunchError(
-        attempt=request.attempt,
-        code=error.code,
-        message=str(error),
-        capacity=lacks_capacity,
-        at=now,
-        retry_at=None if next_request_differs else now + backoff,
-    )
-    context.learn(ActionResult(launch_error=(names.ClaimUid(claim.uid), launch_error)))
-    _report_rejection(context, claim, request, error)
-
-
-def _report_rejection(context: EffectContext, claim: ObjectRef, request: LaunchRequest, error: aws.AwsError) -> None:
-    code: ReasonCode = "InsufficientCapacity" if isinstance(error, aws.CapacityUnavailable) else "LaunchFailed"
-    context.events.publish("NodeClaim", claim.name, Reason(code, str(error)), uid=claim.uid, warning=True)
-    log.warning("launch.refused", claim=claim.name, attempt=request.attempt, code=error.code, error=str(error))
-
-
-def as_pending_instance(instance: LaunchedInstance, request: LaunchRequest, now: datetime) -> Instance:
-    """Return the cache entry for an instance that was just launched, which DescribeInstances may not list yet."""
-    return Instance(
-        id=instance.id,
-        instance_type=instance.instance_type,
-        zone=instance.zone,
-        state="pending",
-        launched_at=now,
-        capacity_type=instance.capacity_type,
-        image_id=instance.image_id,
-        subnet_id=instance.subnet_id,
-        tags=request.tags,
-    )
