@@ -11,7 +11,8 @@ from typing import Final
 
 import msgspec
 
-from agent.aws.bundled_instance_types import PriceTable, bundled_price_table, load_bundled_catalog
+from agent.aws.bundled_instance_types import load_bundled_catalog
+from agent.aws.price_table import PriceTable, bundled_price_table
 from agent.core.provisioning.instance_types import MarketData, build_instance_types
 from agent.core.scheduling.requirements import Requirements, normalized_labels
 from agent.model import names
@@ -67,7 +68,7 @@ def types_of_class(
         return build_instance_types(facts, market, completed_class)
 
     # This import loads pydantic, which a plan from a saved snapshot does not otherwise need.
-    from agent.manifests.kinds.ec2nodeclass_to_model import kubelet_of_type  # noqa: PLC0415
+    from agent.manifests.kinds.kubelet_prediction import kubelet_of_type  # noqa: PLC0415
 
     return build_instance_types(facts, market, completed_class, kubelet_of_type)
 

@@ -21,14 +21,14 @@ from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
 from agent.manifests.kinds.ec2nodeclass_to_model import (
     ParsedNodeClass,
     is_surely_valid_class,
-    kubelet_settings,
     node_class,
     parse_node_class,
-    planned_kubelet,
 )
 from agent.manifests.kinds.kubelet_config import kubelet_configuration
+from agent.manifests.kinds.kubelet_prediction import kubelet_settings, planned_kubelet
 from agent.manifests.kinds.nodeoverlay import parse_node_overlay
-from agent.manifests.kinds.nodepool_to_model import meta_of, parse_node_pool
+from agent.manifests.kinds.nodepool_to_model import parse_node_pool
+from agent.manifests.kinds.shared_conversions import meta_of
 from agent.manifests.yaml_documents import (
     CLUSTER,
     CheckResult,

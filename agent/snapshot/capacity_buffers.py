@@ -22,7 +22,7 @@ from agent.manifests.kinds.capacitybuffer import (
     CapacityBufferSpec,
     CapacityBufferStatus,
 )
-from agent.manifests.kinds.nodepool_to_model import conditions_of, format_validation_errors, meta_of
+from agent.manifests.kinds.shared_conversions import conditions_of, format_validation_errors, meta_of
 from agent.manifests.validation.validator import validate_manifest, validate_object
 from agent.model.capacity_buffers import BufferStatus, CapacityBuffer
 from agent.model.kubernetes import Pod

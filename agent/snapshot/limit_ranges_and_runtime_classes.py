@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from agent import wire
-from agent.manifests.kinds.nodepool_to_model import meta_of
+from agent.manifests.kinds.shared_conversions import meta_of
 from agent.model.kubernetes import Meta
 from agent.snapshot.pod_templates import mapping_field
 from agent.snapshot.server_defaults import encode_json

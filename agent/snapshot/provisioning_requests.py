@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from agent import wire
 from agent.manifests import YamlDocument
-from agent.manifests.kinds.nodepool_to_model import conditions_of, format_validation_errors, meta_of
 from agent.manifests.kinds.provisioningrequest import ProvisioningRequestManifest, ProvisioningRequestStatus
+from agent.manifests.kinds.shared_conversions import conditions_of, format_validation_errors, meta_of
 from agent.manifests.validation.validator import validate_manifest, validate_object
 from agent.model.kubernetes import Pod
 from agent.model.names import BUFFERS_GROUP

@@ -29,7 +29,7 @@ from agent.join.ssh_join import (
 from agent.join.userdata import SshJoinTarget, render_options, render_ssh_join_script
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.manifests.kinds.nodepool_to_model import format_validation_errors
+from agent.manifests.kinds.shared_conversions import format_validation_errors
 from agent.manifests.ssh_join_options import FixedNode
 from agent.manifests.validation.validator import validate_manifest
 from agent.model.user_messages import shell_quote

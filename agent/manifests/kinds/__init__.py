@@ -5,7 +5,7 @@ The docstrings of the models and their fields are published in the CRDs and the 
 
 Start with ``nodepool`` and ``nodepool_to_model``. The other kinds are ``ec2nodeclass`` (with the ``ec2nodeclass_*`` and
 ``kubelet_*`` modules), ``nodeclaim``, ``nodeoverlay``, ``capacitybuffer`` and ``provisioningrequest``. They share
-``metadata`` and ``requirements_and_taints``.
+``metadata``, ``requirements_and_taints`` and ``shared_conversions``.
 
 ``headroom_annotation`` and ``closed_hours_annotation`` parse two annotations of a NodePool. ``nodepool_lint`` and
 ``ineffective_fields`` find values that are valid but suspicious, and ``drift_hashes`` hashes a spec to detect drift.
