@@ -22,7 +22,7 @@ from agent.cli.published_status import read_published_status
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
-from agent.kube.installation.object_kinds import list_items, read_object
+from agent.kube.raw_objects import list_items, read_object
 from agent.manifests import parse_node_class, parse_node_pool
 from agent.model.kubernetes import Condition, Meta, NodePool
 from agent.model.plan import Snapshot

@@ -77,7 +77,7 @@ def _cluster_uid(kubeconfig: str, description: str) -> str:
     """
     from agent.kube.api import KubeApi  # noqa: PLC0415 - slow imports, not needed without a kubeconfig
     from agent.kube.errors import KubeError  # noqa: PLC0415
-    from agent.kube.installation.object_kinds import uid_of_cluster  # noqa: PLC0415
+    from agent.kube.raw_objects import uid_of_cluster  # noqa: PLC0415
 
     try:
         with KubeApi.from_kubeconfig(kubeconfig, throttle_retry_seconds=0) as api:

@@ -14,7 +14,7 @@ from agent.cli.admin_kubeconfig import find_admin_kubeconfig
 from agent.cli.kubeconfig_options import current_cluster_choice, format_suggested_commands
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import uid_of_cluster
+from agent.kube.raw_objects import uid_of_cluster
 from agent.model.commands import kubectl
 
 

@@ -14,7 +14,7 @@ from agent import wire
 from agent.join.cluster_info import JoinFacts
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import list_items, list_raw_items
+from agent.kube.raw_objects import list_items, list_raw_items
 from agent.manifests import ParsedNodeClass, parse_node_class
 from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
 from agent.model.kubernetes import Condition, DaemonSet, Pod

@@ -16,7 +16,7 @@ from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
 from agent.kube.api import KubeApi
 from agent.kube.api_paths import path_of
 from agent.kube.errors import Denied
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.snapshot.limit_ranges_and_runtime_classes import LimitRange, apply_admission, parse_limit_range
 from agent.wire.common_fields import WireDecodeError
 

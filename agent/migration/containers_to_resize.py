@@ -16,7 +16,7 @@ from agent.core.forecast.fixed_workers.declared_needs import FirstContainer
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import Manifest, list_items
+from agent.kube.raw_objects import Manifest, list_items
 from agent.model.names import PodKey
 from agent.model.plan import Snapshot
 from agent.model.quantity import parse_amount

@@ -11,7 +11,7 @@ description annotation, as in ``like worker-1, worker-2``. That is how a later i
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
-from agent.kube.installation.object_kinds import Manifest
+from agent.kube.raw_objects import Manifest
 from agent.manifests import parse_node_class, parse_node_pool
 from agent.migration.root_volume_size import with_min_image_disk
 from agent.migration.system_reserved import with_system_reserved

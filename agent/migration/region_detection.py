@@ -16,7 +16,7 @@ from botocore.exceptions import BotoCoreError
 from agent.aws.errors import Denied, translate_errors
 from agent.aws.session import AwsSession
 from agent.join.existing_workers import find_node_instances
-from agent.kube.installation.object_kinds import Manifest
+from agent.kube.raw_objects import Manifest
 from agent.model import names
 
 _REGION: Final = r"[a-z]{2,4}(?:-[a-z]+)+-[0-9]+"

@@ -13,7 +13,7 @@ import msgspec
 
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import Manifest, list_items, read_object
+from agent.kube.raw_objects import Manifest, list_items, read_object
 from agent.kube.state_configmap import CONFIG_MAP, decode_stored_value, write
 from agent.model import names
 from agent.model.ec2 import NodeClass

@@ -19,12 +19,12 @@ import msgspec
 from agent import wire
 from agent.aws.errors import AwsError, Denied, translate_errors
 from agent.aws.session import AwsSession
-from agent.core.state.local_volumes import find_local_data
+from agent.core.state.local_data_sources import find_local_data
 from agent.join.existing_workers import MAX_FILTER_VALUES, ExistingWorker, read_unmanaged_nodes, to_existing_worker
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import Manifest, list_items, list_raw_items
 from agent.kube.list_objects import read_disposable_marks
+from agent.kube.raw_objects import Manifest, list_items, list_raw_items
 from agent.migration.aws_response_models import Description, MissingDescription
 from agent.migration.load_balancers import (
     LoadBalancerMemberships,

@@ -35,15 +35,15 @@ from agent.core.draining.single_replica_hand_over import cancellations
 from agent.core.lifecycle.cordons import CordonRequest, CordonState, build_cordon_write
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import CordonAnnotation, CordonReason, is_cordoned_by_other
-from agent.core.state.node_disruptions import REPLACED
+from agent.core.state.disruption_policies import REPLACED
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.cordons import cordon_patch
 from agent.kube.errors import Conflict, Denied, Retryable
 from agent.kube.eviction import evict
-from agent.kube.installation.object_kinds import list_raw_items
 from agent.kube.list_objects import collection_paths
+from agent.kube.raw_objects import list_raw_items
 from agent.migration.evictions_without_daemon import record_eviction
 from agent.model import names
 from agent.model.actions import Action, CordonNode, EvictPod, RelabelNode, ReturnPod

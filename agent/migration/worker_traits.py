@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
 from agent.core.scheduling.taints import is_startup_taint
-from agent.kube.installation.object_kinds import Manifest
+from agent.kube.raw_objects import Manifest
 from agent.migration.existing_nodepools import workers_of
 from agent.migration.manifest_builders import pool_labels
 from agent.migration.worker_import import ebs_like, own_disks, user_labels, user_taints

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 from agent.core.state.disposable_annotations import is_annotated_disposable
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import Manifest, list_items
+from agent.kube.raw_objects import Manifest, list_items
 from agent.model.commands import mark_disposable
 from agent.model.kubernetes import Node
 from agent.model.plan import Snapshot

@@ -20,9 +20,9 @@ from agent.kube.api_server_versions import OLDEST_SUPPORTED_MINOR, control_plane
 from agent.kube.errors import Denied, NotFound
 from agent.kube.installation.admission_policies import POD_POLICY, POLICY_API, SECRETS_POLICY
 from agent.kube.installation.install import describe_running_karpenter, serves_admission_policies
-from agent.kube.installation.object_kinds import read_object
 from agent.kube.installation.rbac import WITHOUT_POLICY, RbacRule, grants
 from agent.kube.kubeconfigs.connection import token_file
+from agent.kube.raw_objects import read_object
 from agent.kube.service_account_token import parse_token_claims, username, whoami
 from agent.model.reasons import describe_os_error
 from agent.preflight.check_context import CheckContext

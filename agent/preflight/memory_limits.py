@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from agent import wire
 from agent.core.forecast.limits_above_node_memory import describe_limit_above_node_memory
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import list_raw_items
+from agent.kube.raw_objects import list_raw_items
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 

@@ -18,7 +18,7 @@ from agent.core.provisioning.runaway_launches import recurring_taints
 from agent.core.scheduling.do_not_disrupt import NODE_PROTECTIONS, POD_PROTECTIONS
 from agent.core.scheduling.taints import tolerates
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import list_raw_items
+from agent.kube.raw_objects import list_raw_items
 from agent.kube.state_configmap import read_state_configmap
 from agent.manifests.scheduler_config import SPREAD_SETTING_NAME, SchedulerConfigError, config_path
 from agent.model import names

@@ -24,7 +24,7 @@ from agent.core.scheduling.node_affinity import node_affinity
 from agent.join.existing_workers import find_node_instances
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import Manifest, list_items
+from agent.kube.raw_objects import Manifest, list_items
 from agent.model import names
 from agent.model.kubernetes import DaemonSet, Node, NodePool
 

@@ -26,7 +26,7 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import AlreadyExists, Denied, Invalid, KubeError, NotFound, Retryable
-from agent.kube.installation.object_kinds import Manifest, list_items, read_object
+from agent.kube.raw_objects import Manifest, list_items, read_object
 from agent.model import names
 from agent.model.actions import NodeClaimDraft
 from agent.model.commands import terminate_instances

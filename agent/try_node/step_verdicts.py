@@ -16,7 +16,7 @@ from typing import Final, Literal, get_args
 import msgspec
 
 from agent.aws.errors import ACCOUNT_RESTRICTIONS, POLICY_ADVICE, QUOTA_CODES
-from agent.kube.installation.object_kinds import Manifest
+from agent.kube.raw_objects import Manifest
 from agent.model.disk_encryption import KMS_KEY_ADVICE, is_kms_key_error
 from agent.model.kubernetes import NodeClaim
 from agent.model.names import is_ecr_image

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.kube.status_configmap import CONFIG_MAP
 from agent.model import names
 from agent.sim.aws.iam import CONTROL_PLANE_IAM_ROLE

@@ -17,7 +17,7 @@ import yaml
 
 from agent import wire
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.model import names
 from agent.model.times import HOURS_PER_MONTH
 from agent.sim.apiserver.http_messages import ApiRequest

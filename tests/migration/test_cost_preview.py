@@ -17,7 +17,8 @@ from agent.cli import root
 from agent.cli.fixed_workers.cost_inputs import read_cost_inputs
 from agent.cli.fixed_workers.instances_and_usage import with_fixed_instances
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import CRD, list_items, list_raw_items
+from agent.kube.installation.object_kinds import CRD
+from agent.kube.raw_objects import list_items, list_raw_items
 from agent.kube.state_configmap import BACKOFFS_KEY, update_state_configmap
 from agent.manifests import node_class, parse_node_class
 from agent.migration.autoscaled_workloads import read_autoscaled

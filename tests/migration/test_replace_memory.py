@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 from agent.cli import root
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.model import names
 from agent.sim.apiserver import ApiServer
 from agent.sim.apiserver.http_messages import ApiRequest, ApiResponse

@@ -14,7 +14,7 @@ from agent.cli import root
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import list_raw_items
+from agent.kube.raw_objects import list_raw_items
 from agent.migration.worker_replacement import DrainHalted, WorkerReplacement
 from agent.migration.worker_termination_commands import ConfirmedInstance, termination_commands
 from agent.model import names

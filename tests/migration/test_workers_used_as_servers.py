@@ -7,7 +7,7 @@ import pytest
 from agent import wire
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import list_raw_items
+from agent.kube.raw_objects import list_raw_items
 from agent.migration.workers_used_as_servers import read_address_uses
 from agent.model.kubernetes import Node
 from agent.sim.apiserver import ApiServer

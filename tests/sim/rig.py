@@ -14,7 +14,7 @@ from agent.join.userdata import render_user_data
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.kube.watch_cache import WatchCache
 from agent.manifests.userdata_checks.cloud_init import pack_user_data
 from agent.sim.aws.subprocess_client import AdminClient, ListedInstance

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from agent.cli import root
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.sim import example_manifests
 from agent.sim.aws.prices import simulated_price
 from agent.sim.aws.subprocess_client import REGION

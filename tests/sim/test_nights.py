@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from agent.cli import root
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.report.records.history_record import history_path
 from agent.settings import load
 from agent.sim.example_manifests import load_example

@@ -8,7 +8,7 @@ import pytest
 
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.report.records.dry_run_recorder import read_dry_run_lines
 from agent.sim.daemon_process import DaemonProcess
 from agent.sim.example_manifests import load_example

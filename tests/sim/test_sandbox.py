@@ -17,7 +17,7 @@ from agent.cli import root
 from agent.cli.commands.sandbox import temporary_directory
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.sim.aws.subprocess_client import AdminClient
 from tests.docs.pages import ROOT
 from tests.real.cluster.processes import wait_until

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from agent.cli import root
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.sim.example_manifests import load_example
 from agent.sim.sandbox import create_objects, list_nodeclaims
 from tests.real.cluster.processes import wait_until

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.model import names
 from agent.sim.example_manifests import load_example
 from agent.sim.machines.boot import Boot, BootFailed, Pauses

@@ -35,7 +35,7 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.api_server_versions import control_plane_versions, parse_minor_version
 from agent.kube.errors import KubeError, NotFound
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.manifests import ParsedNodeClass, parse_node_class
 from agent.model.ec2 import Image
 from agent.model.names import NODECLASS, NODEPOOL

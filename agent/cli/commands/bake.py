@@ -23,7 +23,7 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.manifests import ParsedNodeClass, parse_node_class
 from agent.model import names
 from agent.model.baking import BAKED_CONDITION, BASE_IMAGE, IN_PROGRESS_REASONS, BakeRecord, read_bake_records

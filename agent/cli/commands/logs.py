@@ -22,7 +22,7 @@ from agent.cli.ssh_options import ADDRESS_METAVAR, SshAddressType, SshOptions, s
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import list_items, uid_of_cluster
+from agent.kube.raw_objects import list_items, uid_of_cluster
 from agent.model.user_messages import printable, shell_quote, wrap_message
 from agent.report.join_progress import parse_console_output, redact_bootstrap_tokens
 from agent.settings import SettingsError

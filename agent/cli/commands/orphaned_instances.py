@@ -26,7 +26,7 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import uid_of_cluster
+from agent.kube.raw_objects import uid_of_cluster
 from agent.kube.state_configmap import update_state_configmap
 from agent.model.commands import SWEEP_COMMAND
 from agent.model.ec2 import Instance

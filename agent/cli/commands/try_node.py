@@ -39,7 +39,7 @@ from agent.core.provisioning.nodeclaims import as_test_node
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import Manifest, uid_of_cluster
+from agent.kube.raw_objects import Manifest, uid_of_cluster
 from agent.migration.existing_nodepools import workers_of
 from agent.migration.system_differences import (
     NodeSoftware,

@@ -32,7 +32,7 @@ from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import Manifest, list_items
+from agent.kube.raw_objects import Manifest, list_items
 from agent.manifests import parse_node_class
 from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
 from agent.manifests.kinds.ec2nodeclass_disks import DEFAULT_DISK_GIB
@@ -163,12 +163,12 @@ def _try_open_aws(
     stack: ExitStack, snapshot: Snapshot, settings_file: str, kubeconfig: str | None
 ) -> AwsSession | None:
     """Return an AWS session that ``stack`` will close, or None if the region is unknown or AWS cannot be asked."""
-    has_settings_file = Path(settings_file).is_file()
-    if not has_settings_file and not snapshot.cluster.region:
+    if not Path(settings_file).is_file() and not snapshot.cluster.region:
         return None
-    region = "" if has_settings_file else snapshot.cluster.region  # with "", the settings decide
     with suppress(AwsError, SettingsError, NoRegion):
-        _api, session = stack.enter_context(open_clients(settings_file, kubeconfig, region))
+        _api, session = stack.enter_context(
+            open_clients(settings_file, kubeconfig, fallback_region=snapshot.cluster.region)
+        )
         return session
     return None
 

@@ -23,7 +23,7 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import Denied
-from agent.kube.installation.object_kinds import list_raw_items
+from agent.kube.raw_objects import list_raw_items
 from agent.model import names
 from agent.model.plan import Snapshot
 from agent.report.problems import missing_leader

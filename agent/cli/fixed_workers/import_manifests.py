@@ -28,7 +28,7 @@ from agent.daemon.housekeeping import read_kubelet_settings
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
-from agent.kube.installation.object_kinds import Manifest
+from agent.kube.raw_objects import Manifest
 from agent.manifests.yaml_writer import dump_manifest
 from agent.migration import MissingDescription
 from agent.migration.iam_policies import RolePolicies, name_new_profile, roles_with_policies, shared_role_warnings

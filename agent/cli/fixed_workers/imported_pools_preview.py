@@ -15,10 +15,11 @@ from typing import Any
 import click
 import msgspec
 
-from agent.aws.bundled_instance_types import load_bundled_catalog, with_running_prices
+from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.aws.catalog_for_manifests import BundledInstanceTypes, bundled_types_for_zones
 from agent.aws.errors import AwsError
 from agent.aws.live_catalog import LiveInstanceTypes, read_live_types
+from agent.aws.price_table import with_running_prices
 from agent.aws.session import AwsSession
 from agent.cli.admin_kubeconfig import find_admin_kubeconfig
 from agent.cli.aws_session import short_reason
@@ -31,7 +32,7 @@ from agent.kube import api_paths
 from agent.kube import errors as kube
 from agent.kube.api import KubeApi
 from agent.kube.installation.install import serves_admission_policies
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.manifests import node_class, parse_node_class, parse_node_pool
 from agent.migration.minimum_node_memory import MemoryFloor
 from agent.migration.region_detection import infer_region_from_names

@@ -32,7 +32,6 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError, NotFound
-from agent.kube.installation.object_kinds import list_raw_items
 from agent.kube.metrics_api import (
     PodUsageReading,
     measure_pods,
@@ -40,6 +39,7 @@ from agent.kube.metrics_api import (
     read_node_memory,
     read_used_memory,
 )
+from agent.kube.raw_objects import list_raw_items
 from agent.migration.autoscaled_workloads import read_idle_workloads
 from agent.model import names
 from agent.model.kubernetes import Node

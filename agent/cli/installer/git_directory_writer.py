@@ -21,7 +21,7 @@ from agent.cli.installer.git_directory_files import (
 )
 from agent.cli.pools_file import read_pools_file
 from agent.kube.installation.install import InstallError
-from agent.kube.installation.object_kinds import Manifest
+from agent.kube.raw_objects import Manifest
 from agent.manifests.yaml_writer import dump_manifest
 from agent.migration.iam_scripts import as_shell, as_terraform
 from agent.model import names

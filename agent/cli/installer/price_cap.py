@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from typing import Final
 
 from agent import wire
-from agent.aws.bundled_instance_types import bundled_price_table
+from agent.aws.price_table import bundled_price_table
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import list_raw_items
+from agent.kube.raw_objects import list_raw_items
 from agent.model import names
 from agent.model.kubernetes import Node
 from agent.model.names import InstanceTypeName

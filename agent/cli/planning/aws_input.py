@@ -23,7 +23,7 @@ from agent.join.existing_workers import read_workers, to_fixed_instances
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import Denied
-from agent.kube.installation.object_kinds import list_items, uid_of_cluster
+from agent.kube.raw_objects import list_items, uid_of_cluster
 from agent.manifests import node_class, parse_node_class
 from agent.model.ec2 import Instance, KubeletSettings, NodeClass
 from agent.model.plan import ClusterIdentity, FixedInstance, Snapshot

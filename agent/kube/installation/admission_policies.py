@@ -12,7 +12,7 @@ back, which returns the pod to the ReplicaSet.
 
 from typing import Final
 
-from agent.kube.installation.object_kinds import Manifest
+from agent.kube.raw_objects import Manifest
 from agent.model import names
 
 SECRETS_POLICY: Final = "joinery-secrets"

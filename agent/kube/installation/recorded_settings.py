@@ -15,7 +15,7 @@ import msgspec
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.installation import rbac
-from agent.kube.installation.object_kinds import Manifest, read_object
+from agent.kube.raw_objects import Manifest, read_object
 from agent.model import names
 from agent.settings import Settings, SettingsError, parse
 

@@ -15,7 +15,7 @@ from agent.aws.errors import AwsError
 from agent.join.existing_workers import ExistingWorker
 from agent.kube import api_paths
 from agent.kube.errors import Denied
-from agent.kube.installation.object_kinds import read_object
+from agent.kube.raw_objects import read_object
 from agent.manifests import EC2NodeClassSpec
 from agent.manifests.userdata_checks.cloud_init import whole_text
 from agent.preflight.account.iam_simulation import ANY_INSTANCE, PRINT_POLICY_ADVICE, may_write_token

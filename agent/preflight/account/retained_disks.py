@@ -13,7 +13,7 @@ from agent.aws.ec2 import Ec2
 from agent.aws.errors import Denied
 from agent.aws.left_disks import list_retained_volumes
 from agent.core.lifecycle import retained_volumes
-from agent.kube.installation.object_kinds import uid_of_cluster
+from agent.kube.raw_objects import uid_of_cluster
 from agent.model import names
 from agent.preflight.account.iam_simulation import ANY_INSTANCE, PRINT_POLICY_ADVICE, caller_role_arn, is_allowed
 from agent.preflight.check_context import CheckContext

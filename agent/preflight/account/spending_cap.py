@@ -7,11 +7,12 @@ of the same name.
 
 from collections.abc import Iterator
 
-from agent.aws.bundled_instance_types import bundled_price_table, load_bundled_catalog
+from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError, Denied, NoCredentials, translate_errors
 from agent.aws.orphaned_instance_prices import price_instances_of_earlier_clusters
-from agent.kube.installation.object_kinds import uid_of_cluster
+from agent.aws.price_table import bundled_price_table
+from agent.kube.raw_objects import uid_of_cluster
 from agent.model.plan import ClusterIdentity, Snapshot
 from agent.preflight.account.suggested_iam_statements import fix_for
 from agent.preflight.check_context import CheckContext

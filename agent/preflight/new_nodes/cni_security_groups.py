@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from agent.aws.errors import translate_errors
 from agent.join.existing_workers import read_unmanaged_nodes
-from agent.kube.installation.object_kinds import Manifest
+from agent.kube.raw_objects import Manifest
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding
 from agent.preflight.list_formatting import format_node_classes

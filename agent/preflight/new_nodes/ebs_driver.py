@@ -13,7 +13,7 @@ import msgspec
 
 from agent.join.existing_workers import ExistingWorker
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import Manifest
+from agent.kube.raw_objects import Manifest
 from agent.model import names
 from agent.model.commands import add_labels
 from agent.model.user_messages import shell_quote

@@ -18,9 +18,9 @@ from typing import Final, NamedTuple
 from agent.aws.errors import AwsError
 from agent.join.userdata import mentions_local_api
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import Manifest, list_items, read_object
+from agent.kube.raw_objects import Manifest, list_items, read_object
 from agent.manifests import EC2NodeClassSpec
-from agent.manifests.kinds.ec2nodeclass_to_model import planned_kubelet
+from agent.manifests.kinds.kubelet_prediction import planned_kubelet
 from agent.manifests.userdata_checks.ami_families import BY_NAME
 from agent.model import names
 from agent.model.ec2 import DEFAULT_MAX_PODS

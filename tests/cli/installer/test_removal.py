@@ -9,8 +9,8 @@ import pytest
 
 from agent.kube import api_paths
 from agent.kube.installation.install import is_hand_over_granted
-from agent.kube.installation.object_kinds import uid_of_cluster
 from agent.kube.installation.recorded_settings import record_settings
+from agent.kube.raw_objects import uid_of_cluster
 from agent.model import names
 from agent.settings import parse
 from tests.cli.installer.folder_helpers import FIRST, NEW, SCRIPT

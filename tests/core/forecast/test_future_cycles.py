@@ -10,8 +10,8 @@ import pytest
 
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import list_items
 from agent.kube.list_objects import read_cluster_documents
+from agent.kube.raw_objects import list_items
 from agent.model import names
 from agent.sim.example_manifests import load_example
 from agent.sim.sandbox import Sandbox

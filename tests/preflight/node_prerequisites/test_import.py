@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from agent.cli import root
 from agent.kube import api_paths
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from tests.migration.fixed_helpers import grant, import_node, manifests
 from tests.preflight.node_prerequisites.making import TWELVE, Described, made
 from tests.sim.aws.server import World

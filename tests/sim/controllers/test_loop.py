@@ -10,7 +10,7 @@ import pytest
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import AlreadyExists
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.sim.apiserver import ApiServer, AuthenticatedUser
 from agent.sim.controllers.input_and_output import DEPLOYMENTS, REPLICA_SETS, collection_path
 from agent.sim.controllers.loop import ControllerLoop

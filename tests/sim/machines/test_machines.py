@@ -12,7 +12,7 @@ from agent.join.sts_caller_identity import read_signature
 from agent.join.userdata import RenderOptions, render_user_data
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import list_items
+from agent.kube.raw_objects import list_items
 from agent.model.names import BAKED, CALLER_IDENTITY, JOIN_STARTED, USER_DATA_STARTED
 from tests.join.classes import PROVING, USER_SCRIPT, node_class
 from tests.real.cluster.processes import wait_until
