@@ -8,16 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.aws import errors
-from agent.aws.create_fleet import (
-    FleetError,
-    FleetResponse,
-    avoid_after_capacity_error,
-    avoid_after_failed_offerings,
-    build_fleet_request,
-    client_token,
-    parse_fleet_response,
-)
+from agent.aws.create_fleet import FleetError, FleetResponse, build_fleet_request, client_token, parse_fleet_response
 from agent.aws.launch_templates import template_content
+from agent.aws.offerings_to_avoid import avoid_after_capacity_error, avoid_after_failed_offerings
 from agent.model.ec2 import CapacityType, LaunchRequest
 from agent.model.names import ClaimUid, ClassName
 from agent.model.vcpu_quotas import quota_group

@@ -6,9 +6,10 @@ import msgspec
 import pytest
 
 from agent.aws import errors
-from agent.aws.create_fleet import FleetResponse, avoid_after_capacity_error
+from agent.aws.create_fleet import FleetResponse
 from agent.aws.launch_templates import template_content
 from agent.aws.nodeclass_resolution import NodeClassResolver, ResolvedClass
+from agent.aws.offerings_to_avoid import avoid_after_capacity_error
 from agent.model.ec2 import LaunchRequest, PlacementGroup
 from agent.model.names import ClassName
 from tests.sim.aws.server import ZONE_A, ZONE_C, World, class_spec
