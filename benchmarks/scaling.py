@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
-from agent.aws.bundled_instance_types import bundled_price_table
+from agent.aws.price_table import bundled_price_table
 from agent.core.decide import decide
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.kube.metrics_api import read_used_memory

@@ -6,10 +6,10 @@ The daemon polls for these in the background instead. Commands that work without
 
 import msgspec
 
-from agent.aws.bundled_instance_types import PriceTable
 from agent.aws.catalog_for_manifests import types_of_class
 from agent.aws.errors import AwsError
 from agent.aws.instance_types import RegionCatalog, describe_catalog
+from agent.aws.price_table import PriceTable
 from agent.aws.prices import RegionPrices
 from agent.aws.session import AwsSession
 from agent.model.ec2 import InstanceType, NodeClass

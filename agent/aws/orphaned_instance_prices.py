@@ -7,8 +7,8 @@ read them from AWS.
 
 from contextlib import suppress
 
-from agent.aws.bundled_instance_types import with_running_prices
 from agent.aws.errors import AwsError
+from agent.aws.price_table import with_running_prices
 from agent.aws.prices import RegionPrices
 from agent.aws.session import AwsSession
 from agent.core.lifecycle.instances_of_deleted_clusters import (

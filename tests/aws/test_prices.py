@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.aws import errors
-from agent.aws.bundled_instance_types import bundled_price_table
+from agent.aws.price_table import bundled_price_table
 from agent.aws.prices import RegionPrices, parse_nano_dollars
 from agent.aws.session import AwsSession, pricing_region
 from agent.model.names import InstanceTypeName, Zone

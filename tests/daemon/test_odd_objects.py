@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent import wire
-from agent.aws.bundled_instance_types import bundled_price_table
+from agent.aws.price_table import bundled_price_table
 from agent.core.decide import decide
 from agent.core.state.node_health import UNHEALTHY
 from agent.daemon.watches import read_watched

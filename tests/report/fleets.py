@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from agent.aws.bundled_instance_types import PriceTable
+from agent.aws.price_table import PriceTable
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.ec2 import Instance, Offering

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.aws.bundled_instance_types import bundled_price_table
+from agent.aws.price_table import bundled_price_table
 from agent.cli.fixed_workers.full_node_taint_status import wait_for_full_node_taints, with_taint_status
 from agent.cli.fixed_workers.instances_and_usage import measure_cluster_usage
 from agent.cli.printing import print_messages

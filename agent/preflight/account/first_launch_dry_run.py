@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from agent.aws.bundled_instance_types import bundled_price_table
 from agent.aws.catalog_for_manifests import types_of_class
 from agent.aws.create_fleet import build_fleet_request
 from agent.aws.errors import (
@@ -38,6 +37,7 @@ from agent.aws.launch_templates import (
     with_shutdown_behavior,
 )
 from agent.aws.nodeclass_resolution import ResolvedClass
+from agent.aws.price_table import bundled_price_table
 from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, OfferingIndexInput
 from agent.core.scheduling.offerings import LaunchCandidates, best_subnets, build_overrides
 from agent.join.errors import UserDataRenderError

@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from agent.aws.bundled_instance_types import bundled_price_table
 from agent.aws.live_catalog import LiveInstanceTypes
+from agent.aws.price_table import bundled_price_table
 from agent.join.token_secrets import TokenApi
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now

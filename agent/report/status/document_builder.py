@@ -20,7 +20,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.aws.bundled_instance_types import PriceTable, load_bundled_catalog
+from agent.aws.bundled_instance_types import load_bundled_catalog
+from agent.aws.price_table import PriceTable
 from agent.core.disruption_blockers.blocker import BlockerKind
 from agent.core.disruption_blockers.candidates import finishing_reason
 from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED, BudgetTracker, next_budget_change
@@ -31,7 +32,7 @@ from agent.core.provisioning.provisioning_request_status import request_progress
 from agent.core.scheduling.offerings import price_of
 from agent.core.scheduling.pod_classification import is_reschedulable, pods_launched_for
 from agent.core.state.cluster import ClusterState, replacement_names_of
-from agent.core.state.node_disruptions import DELETED
+from agent.core.state.disruption_policies import DELETED
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode
 from agent.model.commands import SWEEP_COMMAND

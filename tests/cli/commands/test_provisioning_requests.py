@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from agent.aws.bundled_instance_types import PriceTable
+from agent.aws.price_table import PriceTable
 from agent.cli import root
 from agent.core.decide import decide
 from agent.model.plan import Snapshot

@@ -6,7 +6,7 @@ import shlex
 import pytest
 from msgspec.structs import replace
 
-from agent.aws.bundled_instance_types import bundled_price_table
+from agent.aws.price_table import bundled_price_table
 from agent.core.decide import decide
 from agent.core.disruption.colocation_notes import workload_notes
 from agent.core.state.cluster import ClusterState

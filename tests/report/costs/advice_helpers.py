@@ -5,7 +5,7 @@ from datetime import timedelta
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from agent.aws.bundled_instance_types import bundled_price_table
+from agent.aws.price_table import bundled_price_table
 from agent.core.decide import decide
 from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.forecast.fixed_workers.declared_needs import FirstContainer

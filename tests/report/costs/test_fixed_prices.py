@@ -2,7 +2,7 @@
 
 import msgspec
 
-from agent.aws.bundled_instance_types import bundled_price_table
+from agent.aws.price_table import bundled_price_table
 from agent.core.decide import decide
 from agent.model.kubernetes import Node
 from agent.model.names import InstanceId

@@ -5,7 +5,7 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from agent.aws.bundled_instance_types import PriceTable, bundled_price_table
+from agent.aws.price_table import PriceTable, bundled_price_table
 from agent.kube.running_controllers import LeaseSpec
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Condition

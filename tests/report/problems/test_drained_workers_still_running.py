@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from agent.aws.bundled_instance_types import PriceTable
+from agent.aws.price_table import PriceTable
 from agent.model import names
 from agent.model.kubernetes import Node
 from agent.model.plan import FixedInstance, Plan

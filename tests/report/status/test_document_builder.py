@@ -5,7 +5,7 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from agent.aws.bundled_instance_types import PriceTable
+from agent.aws.price_table import PriceTable
 from agent.model import names
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Condition
