@@ -58,10 +58,12 @@ def object_key_of(action: Action) -> str:
         case a.ReviewCertificate():
             # The requester chooses this name, so the prefix keeps it from colliding with another object's key.
             return f"{REVIEW_KEY_PREFIX}{action.common_name}"
-        case a.WritePoolStatus() | a.SetProtectedMode() | a.WriteOverlayStatus() | a.WriteClassStatus():
-            resource = event_object_of(action)
-            assert resource is not None
-            return f"{resource.kind.lower()}/{resource.name}"
+        case a.WritePoolStatus() | a.SetProtectedMode():
+            return f"nodepool/{action.pool.name}"
+        case a.WriteOverlayStatus():
+            return f"nodeoverlay/{action.overlay.name}"
+        case a.WriteClassStatus():
+            return f"ec2nodeclass/{action.node_class.name}"
         case a.UnblockPoolDeletion():
             # Not the NodeClaim's key: if this write keeps failing, its back-off must not delay the drain.
             return f"nodeclaim/{action.claim.name}/owner"
@@ -144,6 +146,6 @@ def event_object_of(action: Action) -> EventObject | None:
         case a.SetMemoryFull() | a.SetMoveTaint():
             return EventObject("Node", action.node.name)
         case a.DeleteNode() | a.CordonNode(claim=None) | a.RelabelNode(claim=None):
-            return EventObject("Node", object_key_of(action))
+            return EventObject("Node", action.node.name)
         case _:
             return EventObject("NodeClaim", action.claim.name) if action.claim is not None else None
