@@ -9,14 +9,13 @@ Integer prices are nano-dollars per hour. A ``StatusDocument`` has dollars per h
 """
 
 from collections.abc import Collection, Mapping
-from pathlib import Path
 
 from msgspec.structs import replace
 
 from agent.aws import commitments
-from agent.aws.bundled_instance_types import bundled_price_table
 from agent.aws.commitments import ReservedInstances, RunningInstance, SavingsPlan
 from agent.aws.errors import AwsError
+from agent.aws.price_table import bundled_price_table
 from agent.aws.session import AwsSession
 from agent.cli.aws_session import short_reason
 from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, open_clients
@@ -46,11 +45,8 @@ def read_account(
 
     ``status`` supplies the cluster's nodes and their prices. The result's ``unread`` says what could not be read.
     """
-    # If the region stays "", ``open_clients`` takes it from the settings.
-    if not region and not Path(settings_file).is_file():
-        region = snapshot.cluster.region
     try:
-        with open_clients(settings_file, kubeconfig, region) as (api, session):
+        with open_clients(settings_file, kubeconfig, region, fallback_region=snapshot.cluster.region) as (api, session):
             running = commitments.running_instances(session)
             instance_ids = _instance_ids_by_node(snapshot, api, session)
             # Only on-demand instances are listed, so finding none is suspicious only if the cluster has such a node.
