@@ -74,9 +74,11 @@ def cost(
         _print_past_cost(record, settings, folder, kubeconfig, since, output)
         return
 
-    from agent.cli.fixed_workers import cost_advice  # noqa: PLC0415 - its imports would slow down `joinery cost --help`
+    from agent.cli.fixed_workers import cost_advice, cost_current_state  # noqa: PLC0415 - their imports would slow down `joinery cost --help`
 
-    sources = cost_advice.CostSourceOptions(address, settings, kubeconfig, region, partial(find_pools_file, folder))
+    sources = cost_current_state.CostSourceOptions(
+        address, settings, kubeconfig, region, partial(find_pools_file, folder)
+    )
     if step == WORKLOADS:
         cost_advice.print_workload_edits(sources)
     else:
