@@ -23,7 +23,7 @@ from agent.cli.kubeconfig_options import echo
 from agent.cli.leader_check import find_daemon_namespace
 from agent.cli.options import SETTINGS, STDIN
 from agent.cli.planning.input_and_result import show_notes
-from agent.cli.planning.snapshot_input import read_files
+from agent.cli.planning.raw_input import read_files
 from agent.cli.printing import terminal_width
 from agent.core.disruption.colocation_notes import workload_notes
 from agent.core.draining.memory_leaks import LEAK_FIX, describe_leak, find_leaks

@@ -116,7 +116,7 @@ def _plan_edits(
     plan_input: PlanInput, edits: plan_options.ProposedEdits, output: str, *, detailed_exitcode: bool
 ) -> None:
     """Run the command for --with and --without: print how the forecast differs with the edits."""
-    from agent.cli.planning.snapshot_input import read_edited_snapshots  # noqa: PLC0415 - slow imports, needed only for edits
+    from agent.cli.planning.edited_snapshots import read_edited_snapshots  # noqa: PLC0415 - slow imports, needed only for edits
     from agent.core.forecast.future_cycles import compare_forecasts, run_forecast  # noqa: PLC0415
     from agent.report.plans import forecast_text  # noqa: PLC0415
     from agent.report.records.dry_run_totals import fixed_nodes  # noqa: PLC0415

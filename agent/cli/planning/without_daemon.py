@@ -11,10 +11,12 @@ Throughout, ``daemon_error`` says why the daemon could not be asked. It is shown
 import click
 from msgspec.structs import replace
 
-from agent.aws.bundled_instance_types import bundled_price_table, load_bundled_catalog
+from agent.aws.bundled_instance_types import load_bundled_catalog
+from agent.aws.price_table import bundled_price_table
 from agent.cli.daemon_client import NO_DAEMON_HERE
 from agent.cli.planning.input_and_result import PlanInput, show_notes
-from agent.cli.planning.snapshot_input import ClusterUnreadable, LoadedSnapshot, read_snapshot
+from agent.cli.planning.raw_input import ClusterUnreadable
+from agent.cli.planning.snapshot_input import LoadedSnapshot, read_snapshot
 from agent.core.decide import decide
 from agent.model.plan import Plan, Snapshot
 from agent.report.status.document_builder import build_status_document
