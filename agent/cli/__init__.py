@@ -5,7 +5,8 @@ the one that runs is imported. For the same reason, many modules here import slo
 
 To add a command, write it in ``commands`` and list it in ``SECTIONS``. Its function must be named like the command, as
 in ``upgrade_nodes`` or ``try_``. The other subpackages support groups of commands (``planning``, ``installer``,
-``fixed_workers``). The modules beside this one are shared helpers, mainly for:
+``fixed_workers``) or a single one (``explaining``, ``replays``). The modules beside this one are shared helpers,
+mainly for:
 
 * options: ``options``, ``kubeconfig_options``, ``admin_kubeconfig``, ``ssh_options`` and ``file_arguments``;
 * the daemon's state, also from another computer: ``daemon_client``, ``daemon_settings``, ``published_status``,
