@@ -5,7 +5,8 @@ import pytest
 from agent.kube import api_paths
 from agent.kube.clock import Clock
 from agent.kube.watch_cache import WatchCache, WatchedResource, WatchTimeouts
-from agent.kube.watcher import FULL_COMPARISON_AFTER_SECONDS, PAGE_SIZE, SAMPLE_SIZE
+from agent.kube.watch_silence import FULL_COMPARISON_AFTER_SECONDS
+from agent.kube.watcher import PAGE_SIZE, SAMPLE_SIZE
 from agent.thread_progress import ThreadProgress
 from tests.kube.apiserver import status
 from tests.kube.observed import NODES, lists, names
@@ -34,7 +35,7 @@ class Watching:
 
     def _await_watch(self, count):
         self._eventually(lambda: self._server.count("GET", "/nodes", watch="true") == count)
-        self._eventually(lambda: self.cache._watchers["nodes"]._needs_comparison)  # it is open
+        self._eventually(lambda: self.cache._watchers["nodes"]._silence.needs_comparison)  # it is open
 
 
 @pytest.fixture
