@@ -110,7 +110,7 @@ class Recorder:
         self._look()
 
     def _look(self) -> None:
-        snapshot, _ = self._world.processes[-1].journal.last()
+        snapshot, _ = self._world.processes[-1].cycle_logger.last()
         if snapshot is not self._snapshot:
             self.note(snapshot)
         self._world.fibers.after(LOOK_SECONDS, self._look)

@@ -116,7 +116,7 @@ def play(story: str, count: int, seed: int, *, hand_over: bool, bakes: bool) -> 
         error = recording.replayed_dollars() / sum(bills) - 1
         replay_seconds = time.process_time() - began
         evictions = [one for one in cluster.evictions(0) if DAEMONS.name not in one.pod]
-        outdated = sum(claim.is_true("Drifted") for claim in cluster.world.processes[-1].journal.last()[0].claims)
+        outdated = sum(claim.is_true("Drifted") for claim in cluster.world.processes[-1].cycle_logger.last()[0].claims)
         # An update restarts each single database once.
         is_updated = story.startswith(("shop-with-data", "shop-with-longhorn"))
         restarts = Counter(name for name, app in cluster.apps.items() if app.kind == "StatefulSet" and is_updated)

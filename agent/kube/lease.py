@@ -37,10 +37,17 @@ class _Lease(msgspec.Struct):
 class LeaseLock:
     """A leader-election lock on a Kubernetes Lease. Only ``held`` may be called from several threads at once."""
 
-    clock: Clock = Clock()
-    """A caller may replace it before first use, as the daemon does with its runtime's clock."""
-
-    def __init__(self, api: KubeApi, namespace: str, name: str, identity: str, *, duration_seconds: int = 15) -> None:
+    def __init__(
+        self,
+        api: KubeApi,
+        namespace: str,
+        name: str,
+        identity: str,
+        *,
+        duration_seconds: int = 15,
+        clock: Clock | None = None,
+    ) -> None:
+        self.clock = clock or Clock()
         self._api = api
         self._namespace = namespace
         self._name = name

@@ -45,7 +45,7 @@ class Frozen:
             c.install(LOGS, *(App(f"web{n}", 1, 1200, 1500) for n in range(nodes)))
             c.run(20 * MINUTE)
             process = c.world.processes[-1]
-            seen, plan = process.journal.last()
+            seen, plan = process.cycle_logger.last()
             self.base = replace(seen, in_process_state=plan.in_process_state, provision=True)
             self.objects = {"nodes": c.cluster.items(NODES), "pods": c.cluster.items(PODS)}
             self._cache = process.cache

@@ -17,5 +17,5 @@ def test_daily_cost_does_not_creep_up_after_peaks(story, hand_over, most_dollars
         assert max(daily_bills(cluster)) <= most_dollars
         assert not cluster.outages(0)
         assert not cluster.failures()
-        snapshot, _ = cluster.world.processes[-1].journal.last()
+        snapshot, _ = cluster.world.processes[-1].cycle_logger.last()
         assert removed_by_plan(snapshot) == []

@@ -43,7 +43,7 @@ class Story:
         self.world.cluster.change(f"/{NODES}/{name}", {"status": {"conditions": [*others, found]}})
 
     def plan(self):
-        return self.world.processes[-1].journal.last()[1]
+        return self.world.processes[-1].cycle_logger.last()[1]
 
     def warnings(self):
         return {notice.reason.code: notice.reason.message for notice in self.plan().notices if notice.warning}

@@ -49,7 +49,7 @@ def test_broken_user_data_is_a_problem_from_the_first_failed_join_until_it_is_fi
         world.run(600)
         assert problems(world) == {"JoinFailed"}
         daemon = world.processes[-1]
-        metrics = Metrics("joinery", lambda: (*daemon.journal.last(), daemon.status())).text()
+        metrics = Metrics("joinery", lambda: (*daemon.cycle_logger.last(), daemon.status())).text()
         assert b'failed_joins{nodepool="worker-scalable"} 0' not in metrics
 
         world.components.joining = working_join

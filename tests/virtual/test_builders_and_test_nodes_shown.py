@@ -23,10 +23,10 @@ def test_a_bake_is_labeled_in_the_status_on_the_page_in_the_history_and_in_expla
         # A step is long while the builder works, and short while test nodes come and go.
         for seconds in [60] * 6 + [5] * 40:
             world.run(seconds)
-            snapshot, plan = daemon.journal.last()
+            snapshot, plan = daemon.cycle_logger.last()
             fleet = daemon.status()
             if history.is_update_due(snapshot):
-                history.update(snapshot, fleet, daemon.journal)
+                history.update(snapshot, fleet, daemon.cycle_logger)
             assert [pool.nodes for pool in fleet.pools] == [0]
             assert "do-not-disrupt" not in status_text.format_status(fleet, status_text.Screen()) + str(fleet.plan)
             for node in (node for node in fleet.nodes if node.node_pool):

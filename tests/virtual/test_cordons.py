@@ -123,7 +123,7 @@ def test_node_is_not_uncordoned_if_cordon_is_seen_before_nodeclaim_deletion():
     remembered = []
 
     def remember(s, _node):
-        remembered.extend(s.world.processes[-1].journal.last()[0].claims)
+        remembered.extend(s.world.processes[-1].cycle_logger.last()[0].claims)
 
     with draining(remember) as (s, node):
         process, seen = s.world.processes[-1], []

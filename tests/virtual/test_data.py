@@ -199,7 +199,7 @@ def test_data_blocks_node_removal_until_it_is_marked_disposable(reason, way):
             delete_nodes(team, played.nodes)
         else:
             assert begin is shrink or kubectl.commands_in(played.told())
-            _, plan = team.world.processes[-1].journal.last()
+            _, plan = team.world.processes[-1].cycle_logger.last()
             warned = {one.name: one.reason.message for one in plan.notices}
             said = (team.what_keeps(node) or warned[node] for node in played.nodes)
             for command in dict.fromkeys(kubectl.commands_in(text)[0] for text in said):

@@ -62,7 +62,9 @@ class Team:
                 self.world.fibers.sleep(HOUR / 4)
 
         settings = self.world.settings
-        reporting = Reporter(settings, process.journal, process.api, running, process.problems, clock=process.clock)
+        reporting = Reporter(
+            settings, process.cycle_logger, process.api, running, process.problems, clock=process.clock
+        )
         process.spawn(report, "reporting")
 
 

@@ -40,7 +40,7 @@ def queue(team: Site, seconds: int, look: Callable[[int], None], *, most: int) -
         team.cluster.put(f"{IN_DEFAULT}/pods/worker-{second}", pod)
         team.cluster.remove(f"{IN_DEFAULT}/pods/worker-{second - most}")
         team.run(1)
-        undecided += not team.world.processes[-1].journal.last()[0].provision
+        undecided += not team.world.processes[-1].cycle_logger.last()[0].provision
         look(second)
     return undecided
 
@@ -51,7 +51,7 @@ def test_unschedulable_pod_and_reached_limit_are_always_shown_while_pods_keep_ar
         team.install(GIANT, App("web", 12, 500, 64, service=None))
         team.run(4 * MINUTE)
         daemon = team.world.processes[-1]
-        metrics = Metrics("joinery", lambda: (*daemon.journal.last(), daemon.status()))
+        metrics = Metrics("joinery", lambda: (*daemon.cycle_logger.last(), daemon.status()))
 
         def look(second: int) -> None:
             assert codes(team) == {"PodsRefused", "LimitExceeded"}

@@ -113,7 +113,7 @@ def test_a_site_serves_and_deploys_while_new_nodes_get_no_network(world):
     assert site.fewest_since(began) == 1
     assert [pod["metadata"]["labels"][names.POD_TEMPLATE_HASH] for pod in site.pods()] == ["rev1"]
     assert nodes(world) == old
-    assert any(key.startswith("join/") for key in world.processes[-1].journal.last()[1].stored.backoffs)
+    assert any(key.startswith("join/") for key in world.processes[-1].cycle_logger.last()[1].stored.backoffs)
     can_start = True
     world.until(lambda: old.isdisjoint(nodes(world)), 1800, 30)
     assert is_ready(site.pods()[0])

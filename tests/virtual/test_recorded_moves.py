@@ -16,7 +16,7 @@ def recording(folder, *apps):
     with site(handOver=True, listenAddress="none", observeRecord=str(folder / "observed.jsonl")) as cluster:
         process, world = cluster.world.processes[-1], cluster.world
         reporting = Reporter(
-            world.settings, process.journal, process.api, lambda: DaemonStatus("1"), clock=process.clock
+            world.settings, process.cycle_logger, process.api, lambda: DaemonStatus("1"), clock=process.clock
         )
 
         def record():

@@ -140,7 +140,7 @@ class Owner:
         self.team.cluster.change(f"{CLAIMS}/{command[1]}", {"metadata": {"annotations": {names.OBSERVED_DATA: None}}})
 
     def give_up(self) -> None:
-        snapshot, _ = self.team.world.processes[-1].journal.last()
+        snapshot, _ = self.team.world.processes[-1].cycle_logger.last()
         [answer] = assess_workloads(snapshot, lambda pod: pod.meta.labels["app"] == self.workload.name)
         [command] = kubectl.commands_in(answer.data_advice)
         kubectl.run(self.team.cluster, command)
@@ -340,7 +340,7 @@ def edits_in(text: str) -> frozenset[SuggestedEdit]:
 
 def printed(team: Site, case: Case) -> set[tuple[tuple[str, frozenset[SuggestedEdit]], ...]]:
     """Return each set of edits, by workload, that the commands, the warning about waste or the node's hold offer."""
-    snapshot, _ = team.world.processes[-1].journal.last()
+    snapshot, _ = team.world.processes[-1].cycle_logger.last()
     effects = {one.pods[0].meta.labels["app"]: getattr(one, case.move) for one in assess_workloads(snapshot)}
     # The commands answer for a workload whose pods are all ready.
     assert effects["app"].cause is case.cause or case.workload.is_short
@@ -404,7 +404,7 @@ def choose_window(case: Case) -> None:
         team.world.pool(disruption={"budgets": [closed]})
         assert not has_gone(team, case, 8 * MINUTE)
         assert team.fewest_nodes("app", team.now - 8 * MINUTE)
-        snapshot, _ = team.world.processes[-1].journal.last()
+        snapshot, _ = team.world.processes[-1].cycle_logger.last()
         assert [one.on_drift.advice for one in assess_workloads(snapshot)] == [""]
         assert has_gone(team, case)
 

@@ -39,7 +39,7 @@ def test_status_explain_and_the_chat_name_ec2s_reason_while_a_worker_waits(code)
         for _ in range(20):
             cluster.run(47)
             daemon = cluster.world.processes[-1]
-            fleet, (snapshot, plan) = daemon.status(), daemon.journal.last()
+            fleet, (snapshot, plan) = daemon.status(), daemon.cycle_logger.last()
             assert not status_and_headline(fleet)[0]
             assert_names_only(code, " ".join(list_problem_messages(problems_needing_attention(fleet))))
             assert_names_only(code, explain.node_text(explain_node(snapshot, plan, worker)))
@@ -76,7 +76,7 @@ def test_no_limit_is_blamed_for_pending_pods_while_the_quota_is_full(pool, setti
         )
         assert_names_only("VcpuLimitExceeded", " ".join(cluster.chat.lines))
         if "replicas" not in pool:
-            assert "VcpuLimitExceeded" in explain.pool_text(explain_pool(*daemon.journal.last(), POOL))
+            assert "VcpuLimitExceeded" in explain.pool_text(explain_pool(*daemon.cycle_logger.last(), POOL))
 
 
 def test_a_limit_that_is_in_the_way_is_still_named():

@@ -26,7 +26,7 @@ class Laptop:
         self._site.cluster.change(path, {"metadata": {"annotations": body["metadata"]["annotations"]}})
 
     def run(self, part, **options):
-        snapshot, _ = self._site.world.processes[-1].journal.last()
+        snapshot, _ = self._site.world.processes[-1].cycle_logger.last()
         return part(self, snapshot, [wire.node(self.get(f"/{NODES}/{self._node}"))], **options)
 
 

@@ -42,7 +42,7 @@ class Database:
         return down
 
     def warnings(self):
-        plan = self.world.processes[-1].journal.last()[1]
+        plan = self.world.processes[-1].cycle_logger.last()[1]
         return " ".join(notice.reason.message for notice in plan.notices if notice.warning)
 
     def advised(self, command):

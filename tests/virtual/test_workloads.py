@@ -20,7 +20,7 @@ LONG_ENOUGH = 12 * MINUTE
 def answer(team: Site, name: str = "app") -> WorkloadAssessment:
     """Return what the command says of the snapshot that the daemon takes next."""
     team.run(30)
-    snapshot, _ = team.world.processes[-1].journal.last()
+    snapshot, _ = team.world.processes[-1].cycle_logger.last()
     [one] = assess_workloads(snapshot, lambda pod: pod.meta.labels.get("app") == name)
     return one
 

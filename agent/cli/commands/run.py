@@ -48,18 +48,18 @@ def run(settings: str, kubeconfig: str | None, dry_run: bool, once: bool) -> Non
         structlog.get_logger(__name__).warning("settings.empty", setting=name, means="unset")
 
     daemon = _create_daemon(loaded_settings, kubeconfig, RunOptions(dry_run=dry_run, once=once))
-    # The journal writes the log and Events. `kubectl describe` finds a namespace's Events only by its UID.
-    daemon.journal.namespace_uid = lambda name: _namespace_uid(daemon.cache.get("namespaces", name))
+    # This writes the log and Events. `kubectl describe` finds a namespace's Events only by its UID.
+    daemon.cycle_logger.namespace_uid = lambda name: _namespace_uid(daemon.cache.get("namespaces", name))
     if not once:
         reporter = Reporter(
             loaded_settings,
-            daemon.journal,
+            daemon.cycle_logger,
             daemon.api,
             lambda: _daemon_state(daemon),
             daemon.problems,
             daemon.pricing.catalog,
         )
-        reporter.start(daemon.jobs.every)
+        reporter.start(daemon.job_scheduler.every)
         if not dry_run:
             _start_status_publisher(daemon, reporter)
     daemon.run()
@@ -73,7 +73,7 @@ def _start_status_publisher(daemon: Daemon, reporter: Reporter) -> None:
     daemon.lease.holder_annotations = lambda: {
         names.STATUS_PUBLISHED_BY: daemon.identity if publisher.is_current() else ""
     }
-    daemon.jobs.every(PUBLISH_INTERVAL_SECONDS, "status", publisher.publish)
+    daemon.job_scheduler.every(PUBLISH_INTERVAL_SECONDS, "status", publisher.publish)
 
 
 def _namespace_uid(namespace: Namespace | None) -> str:

@@ -38,7 +38,7 @@ def test_unaffected_pods_get_nodes_and_the_internal_error_is_reported(monkeypatc
         world.components.deploy("gpu", 1, extra=CLAIMING)
         world.components.deploy("web", 3)
         world.run(240)
-        _, plan = world.processes[-1].journal.last()
+        _, plan = world.processes[-1].cycle_logger.last()
         assert [name.partition("-")[0] for name in world.pending()] == ["gpu"]
         assert [(fault.part, fault.message) for fault in plan.internal_errors] == [(part, "RuntimeError: planted")]
         assert any(notice.reason.code == "PlanFault" for notice in plan.notices)

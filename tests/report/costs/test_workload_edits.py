@@ -24,7 +24,7 @@ def snapshot():
     with site() as cluster:
         cluster.install(WEB)
         cluster.run(5 * MINUTE)
-        return cluster.world.processes[-1].journal.last()[0]
+        return cluster.world.processes[-1].cycle_logger.last()[0]
 
 
 def printed(snapshot, ports, containers=CONTAINERS, *, metadata=None, needs=None, **spec):

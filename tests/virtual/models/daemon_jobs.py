@@ -78,7 +78,7 @@ class VirtualJobs:
                 return interval_seconds
             case "rights":
                 return max(interval_seconds, world.idle_seconds)
-            case "targets" if process.targets.view() or not process.synced:
+            case "targets" if process.target_groups.view() or not process.synced:
                 return interval_seconds
             case "targets":
                 shortest_seconds = 8 * interval_seconds

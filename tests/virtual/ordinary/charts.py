@@ -84,7 +84,7 @@ class Charts:
         return requested * chance.lognormvariate(math.log(0.55), 0.6) or chance.lognormvariate(math.log(120), 0.8)
 
     def _import_pool(self) -> None:
-        snapshot, _ = self.cluster.world.processes[-1].journal.last()
+        snapshot, _ = self.cluster.world.processes[-1].cycle_logger.last()
         if self._has_floor:
             floor = memory_floor(dict.fromkeys(self._ends, WORKER_MIB), snapshot.pods, has_metrics=self._has_metrics)
             self._pool["template"]["spec"]["requirements"].append(floor.requirement)

@@ -53,7 +53,7 @@ def give_up_as_told(cluster: Site) -> None:
 
 
 def printed_script(cluster: Site) -> list[str]:
-    snapshot, _ = cluster.world.processes[-1].journal.last()
+    snapshot, _ = cluster.world.processes[-1].cycle_logger.last()
     needs = workload_edits.find_needed_edits(
         snapshot, find_single_replica_cost(snapshot).blocking_workloads.editable_nodes
     )
