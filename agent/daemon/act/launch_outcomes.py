@@ -17,8 +17,9 @@ from datetime import datetime, timedelta
 import structlog
 
 from agent.aws import errors as aws
-from agent.aws.create_fleet import FleetError, FleetResponse, LaunchedInstance, avoid_after_capacity_error
+from agent.aws.create_fleet import FleetError, FleetResponse, LaunchedInstance
 from agent.aws.offerings_to_avoid import (
+    avoid_after_capacity_error,
     avoid_after_failed_offerings,
     avoid_after_failed_request,
     should_try_other_offerings,
