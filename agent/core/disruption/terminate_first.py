@@ -8,8 +8,8 @@ the node's slot would help. If so, it deletes the node, and a later cycle launch
 The node's pods are pending meanwhile. So only one node of a pool is replaced this way at a time, and never for
 consolidation. The setting terminateFirst turns this off.
 
-A node's *slot* is what it uses up of a limit or a reservation. In the functions below, ``method`` is the method that
-could not replace the node, such as drift.
+A node's *slot* is what it uses up of a limit or a reservation. Below, ``method`` is the method that could not replace
+the node, such as drift.
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,8 +30,9 @@ from agent.core.disruption_blockers.pod_rules import (
 )
 from agent.core.disruption_blockers.unmovable_pods import find_stranded_pod
 from agent.core.draining.waiting_drains import is_exempt_from_budgets
-from agent.core.provisioning.provisioner import build_scheduling_input, may_launch
-from agent.core.scheduling.pod_classification import find_violated_pdb
+from agent.core.provisioning.provisioner import may_launch
+from agent.core.provisioning.scheduler_input import build_scheduling_input
+from agent.core.scheduling.eviction_rules import find_violated_pdb
 from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.core.state.node_disruptions import why_replacement_needs_slot
@@ -39,7 +40,7 @@ from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.catalog import InstanceTypeCatalog
 from agent.model.ec2 import InstanceType
-from agent.model.kubernetes import NodePool
+from agent.model.kubernetes import NodeClaim, NodePool
 from agent.model.names import ClassName, PoolName
 from agent.model.reasons import Reason, pluralize
 
@@ -81,35 +82,106 @@ class TerminateFirst(DisruptionMethod):
 
         tries_left = dict.fromkeys(cluster.pools_by_name, _MAX_TRIES_PER_POOL)
         for method in self._methods:
-            for candidate in _blocked_nodes(plan, method):
+            conditions = (_RepairConditions if isinstance(method, RepairMethod) else _Conditions)(plan, method)
+            for candidate in conditions.blocked_nodes():
                 pool_name = candidate.pool.name
                 limit = _describe_limit(cluster, candidate)
-                if limit is None or tries_left[pool_name] == 0 or _has_other_blocker(plan, candidate, method):
+                if limit is None or tries_left[pool_name] == 0 or conditions.has_other_blocker(candidate):
                     continue
-                tries_left[pool_name] -= 1
-                if not _has_pool_recovered(plan, candidate, method) or not _needs_own_slot(plan, candidate, method):
-                    continue
-                if drain_obstacle := _why_drain_would_hang(plan, candidate, method):
-                    _reword_blocker(
-                        plan, candidate, method, f"{limit}, and it cannot be removed first: {drain_obstacle}"
-                    )
-                    continue
-
-                tries_left[pool_name] = 0  # only one node of a pool at a time
-                cause = method.why_disrupt(cluster, candidate)
-                message = f"{cause}; it is removed before its replacement is launched, because {limit}"
-                _terminate(plan, candidate, Reason(method.reason, message))
+                is_terminated = _try_to_terminate(conditions, candidate, limit)
+                tries_left[pool_name] = 0 if is_terminated else tries_left[pool_name] - 1
 
 
-def _blocked_nodes(plan: DisruptionPlanBuilder, method: DisruptionMethod) -> list[Candidate]:
-    """Return the nodes that the method wanted to replace and could not."""
-    blocked_names = {entry.node for entry in plan.blocked if entry.reason == method.reason} - plan.disrupted
-    blocked = [c for c in plan.candidates if c.node.name in blocked_names]
-    if not isinstance(method, RepairMethod):
-        return blocked
-    # Repair's circuit breaker applies here too.
-    unrepairable_pools = tripped_breakers_if_repair_due(plan.cluster)
-    return [c for c in due_for_repair(plan.cluster, blocked) if c.pool.name not in unrepairable_pools]
+def _try_to_terminate(conditions: _Conditions, candidate: Candidate, limit: str) -> bool:
+    """Terminate the node if that helps and is safe, and return whether it did. ``limit`` is for the messages."""
+    plan, method = conditions.plan, conditions.method
+    if not conditions.has_pool_recovered(candidate) or not _needs_own_slot(plan, candidate, method):
+        return False
+    if drain_obstacle := conditions.why_drain_would_hang(candidate):
+        _reword_blocker(plan, candidate, method, f"{limit}, and it cannot be removed first: {drain_obstacle}")
+        return False
+    cause = method.why_disrupt(plan.cluster, candidate)
+    message = f"{cause}; it is removed before its replacement is launched, because {limit}"
+    _terminate(plan, candidate, Reason(method.reason, message))
+    return True
+
+
+class _Conditions:
+    """Says which of a method's blocked nodes may be terminated before they are replaced."""
+
+    def __init__(self, plan: DisruptionPlanBuilder, method: DisruptionMethod) -> None:
+        self.plan = plan
+        self.method = method
+
+    def blocked_nodes(self) -> list[Candidate]:
+        """Return the nodes that the method wanted to replace and could not."""
+        plan = self.plan
+        blocked_names = {entry.node for entry in plan.blocked if entry.reason == self.method.reason} - plan.disrupted
+        return [c for c in plan.candidates if c.node.name in blocked_names]
+
+    def has_other_blocker(self, candidate: Candidate) -> bool:
+        """Return whether anything besides the lack of a replacement blocks the node's disruption."""
+        plan, method = self.plan, self.method
+        if find_stranded_pod(plan.cluster, candidate.pods, candidate.node.name) is not None:
+            return True
+        if self.is_blocked_by_gang(candidate) or method.find_blocker(plan.cluster, candidate) is not None:
+            return True
+        return method.is_voluntary and plan.budgets.find_blocker(candidate.pool, method.reason) is not None
+
+    def is_blocked_by_gang(self, candidate: Candidate) -> bool:
+        """Return whether the node has a gang (PodGroup), which would restart once for each of its nodes."""
+        return blocked_by_gang(self.plan.cluster, candidate) is not None
+
+    def has_pool_recovered(self, candidate: Candidate) -> bool:
+        """Return whether the node's pool has recovered from its last replacement, so that this node may be next."""
+        plan, pool = self.plan, candidate.pool
+        claims = _claims_to_wait_for(plan.cluster, candidate)
+        if _is_pool_changing(plan, pool, claims) or _is_short_of_nodes(plan, pool, len(claims)):
+            return False
+        return _reservation_id(candidate) is None or not _may_have_unreported_slot(plan.cluster, pool.name)
+
+    def why_drain_would_hang(self, candidate: Candidate) -> str:
+        """Return why the node's drain would have to wait while its evicted pods are pending, or "" if it would not."""
+        cluster = self.plan.cluster
+        blocker = blocked_by_protected_pod_or_pdb(cluster, candidate) or blocked_by_unrepeatable_work(
+            cluster, candidate
+        )
+        if blocker is not None:
+            return blocker.message
+
+        # Pods without another node cannot become ready before this one is gone. So each PodDisruptionBudget must allow
+        # all of them to be down at once.
+        simulation = self.plan.simulate([candidate], self.method.reason, use_reserved=not self.method.is_voluntary)
+        pending_pods = (pod for pod in candidate.pods if pod.key in simulation.unschedulable_pods)
+        if violation := find_violated_pdb(cluster, pending_pods):
+            pdb, unavailable_pods = violation
+            pods = pluralize(len(unavailable_pods), "pod")
+            return f"PodDisruptionBudget {pdb.key} does not allow {pods} to be down at once"
+        return ""
+
+
+class _RepairConditions(_Conditions):
+    """How the conditions differ for an unhealthy node."""
+
+    def blocked_nodes(self) -> list[Candidate]:
+        """Return only the nodes that are due for repair, in pools where its circuit breaker has not tripped."""
+        blocked = super().blocked_nodes()
+        unrepairable_pools = tripped_breakers_if_repair_due(self.plan.cluster)
+        return [c for c in due_for_repair(self.plan.cluster, blocked) if c.pool.name not in unrepairable_pools]
+
+    def is_blocked_by_gang(self, candidate: Candidate) -> bool:
+        """Return False: a gang with an unhealthy node is broken anyway."""
+        del candidate
+        return False
+
+    def has_pool_recovered(self, candidate: Candidate) -> bool:
+        """Return whether no node of the pool is starting or terminating. It may be short of nodes."""
+        return not _is_pool_changing(self.plan, candidate.pool, _claims_to_wait_for(self.plan.cluster, candidate))
+
+    def why_drain_would_hang(self, candidate: Candidate) -> str:
+        """Return "": pods and PodDisruptionBudgets cannot stop a repair's drain."""
+        del candidate
+        return ""
 
 
 def _describe_limit(cluster: ClusterState, candidate: Candidate) -> str | None:
@@ -136,46 +208,21 @@ def _describe_limit(cluster: ClusterState, candidate: Candidate) -> str | None:
     return f"{setting} allows no more nodes"
 
 
-def _has_other_blocker(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod) -> bool:
-    """Return whether anything besides the lack of a replacement blocks the node's disruption."""
-    cluster = plan.cluster
-    if find_stranded_pod(cluster, candidate.pods, candidate.node.name) is not None:
-        return True
-    # A gang (PodGroup) would restart once for each of its nodes. But a gang with an unhealthy node is broken anyway.
-    if not isinstance(method, RepairMethod) and blocked_by_gang(cluster, candidate) is not None:
-        return True
-    if method.find_blocker(cluster, candidate) is not None:
-        return True
-    return method.is_voluntary and plan.budgets.find_blocker(candidate.pool, method.reason) is not None
-
-
-def _has_pool_recovered(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod) -> bool:
-    """Return whether the node's pool has recovered from its last replacement, so that this node may be next.
-
-    No node of the pool may be starting or terminating. For a repair, that is enough. Otherwise the pool must also not
-    be short of nodes, and its capacity reservation must be known to be full.
-    """
-    cluster = plan.cluster
-    pool = candidate.pool
+def _claims_to_wait_for(cluster: ClusterState, candidate: Candidate) -> list[NodeClaim]:
+    """Return the NodeClaims of the node's pool, except those whose drain only waits, for example for a long Job."""
     is_unready = candidate.node.ready != "True"
-    pool_claims = [claim for claim in cluster.snapshot.claims if claim.pool == pool.name]
-    # A drain that only waits, for example for a long Job, must not hold up the whole pool.
-    claims = [claim for claim in pool_claims if not is_exempt_from_budgets(cluster, claim, for_repairs=is_unready)]
+    pool_claims = [claim for claim in cluster.snapshot.claims if claim.pool == candidate.pool.name]
+    return [claim for claim in pool_claims if not is_exempt_from_budgets(cluster, claim, for_repairs=is_unready)]
 
-    if any(
-        claim.is_being_removed or claim.name in cluster.snapshot.busy or claim.name in plan.disrupted
-        for claim in claims
-    ):
-        return False
-    if any(launch.draft.pool == pool.name for launch in plan.result.launches):
-        return False
-    if not all(claim.is_true("Initialized") for claim in claims):
-        return False
-    if isinstance(method, RepairMethod):
-        return True
-    if _is_short_of_nodes(plan, pool, len(claims)):
-        return False
-    return _reservation_id(candidate) is None or not _may_have_unreported_slot(cluster, pool.name)
+
+def _is_pool_changing(plan: DisruptionPlanBuilder, pool: NodePool, claims: Sequence[NodeClaim]) -> bool:
+    """Return whether one of the pool's ``claims`` is starting or terminating, or the plan launches a node in it."""
+    busy = plan.cluster.snapshot.busy
+    return (
+        any(claim.is_being_removed or claim.name in busy or claim.name in plan.disrupted for claim in claims)
+        or any(launch.draft.pool == pool.name for launch in plan.result.launches)
+        or not all(claim.is_true("Initialized") for claim in claims)
+    )
 
 
 def _is_short_of_nodes(plan: DisruptionPlanBuilder, pool: NodePool, node_count: int) -> bool:
@@ -247,27 +294,6 @@ def _with_freed_slot(
         name: InstanceTypeCatalog.of(types).with_edited_types(map(add_slot, types))
         for name, types in types_by_class.items()
     }
-
-
-def _why_drain_would_hang(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod) -> str:
-    """Return why the node's drain would have to wait while its evicted pods are pending, or "" if it would not."""
-    cluster = plan.cluster
-    if isinstance(method, RepairMethod):
-        return ""  # pods and PodDisruptionBudgets cannot stop a repair's drain
-    blocker = blocked_by_protected_pod_or_pdb(cluster, candidate) or blocked_by_unrepeatable_work(cluster, candidate)
-    if blocker is not None:
-        return blocker.message
-
-    # Pods without another node cannot become ready before this one is gone. So each PodDisruptionBudget must allow
-    # all of them to be down at once.
-    simulation = plan.simulate([candidate], method.reason, use_reserved=not method.is_voluntary)
-    pending_pods = (pod for pod in candidate.pods if pod.key in simulation.unschedulable_pods)
-    if violation := find_violated_pdb(cluster, pending_pods):
-        pdb, unavailable_pods = violation
-        return (
-            f"PodDisruptionBudget {pdb.key} does not allow {pluralize(len(unavailable_pods), 'pod')} to be down at once"
-        )
-    return ""
 
 
 def _reword_blocker(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod, message: str) -> None:
