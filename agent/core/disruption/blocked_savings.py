@@ -2,7 +2,7 @@
 
 A single pod, such as a database without a second replica, can keep a large, nearly empty node running for months. The
 consolidation search skips blocked nodes, so this module makes its own rough estimate from the pods' requests: what
-would be saved by removing those nodes, or by giving them a cheaper instance type? ``blocked_node_warnings`` reports it.
+would be saved by removing those nodes, or by giving them a cheaper instance type? ``warnings.pool_waste`` reports it.
 
 Each pool has a ``BlockedSavings`` record in the process's state, with two averages. The one over several days decides
 whether to warn, because a daily peak may use the nodes well for some hours, and must neither hide the waste nor end its

@@ -1,0 +1,67 @@
+"""Words what a user can do about a blocked node: remove the cause, or silence the warning."""
+
+from msgspec.structs import replace
+
+from agent.core.disruption_blockers.blocker import BlockerKind
+from agent.core.disruption_blockers.blocking_rules import find_first_blocker
+from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.draining.workloads.downtime_causes import belongs_to_operator, edits_to_unblock_pdb
+from agent.core.draining.workloads.suggested_edits import SuggestedEdit, format_fixes
+from agent.core.scheduling.eviction_rules import find_pdbs_of
+from agent.core.state.cluster import ClusterState
+from agent.model.commands import allow_eviction, delete_node_command, protect_nodes
+from agent.model.kubernetes import PodDisruptionBudget
+from agent.model.plan import Notice
+from agent.model.reasons import BlockedNode, Reason, ReasonCode
+from agent.model.user_messages import shell_quote
+
+
+def describe_with_fix(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> str:
+    """Return the cause's message with a fix. Never suggest destroying data: no user has asked to remove the node."""
+    sentences = [cause.message]
+    if cause.kind == BlockerKind.DATA:
+        # `find_first_blocker` also names any further blocker, so that the user does not give up data in vain.
+        detailed = find_first_blocker(cluster, candidate, cause.reason)
+        if detailed is not None and detailed.kind is BlockerKind.DATA:
+            sentences = [detailed.message]
+
+    object_kind, _, key = cause.blocker.partition(" ")
+    namespace, _, name = key.partition("/")
+    if cause.kind == BlockerKind.NO_CONTROLLER:
+        sentences.append(f"Delete the pod, or allow its eviction: {allow_eviction(namespace, name)}")
+    elif cause.kind == BlockerKind.PDB and any(len(find_pdbs_of(cluster, pod)) > 1 for pod in candidate.pods):
+        # The Eviction API rejects every pod that more than one PodDisruptionBudget selects.
+        sentences.append(
+            "Select each pod with only one PodDisruptionBudget. To list them: "
+            f"`kubectl get pdb -n {shell_quote(namespace)}`"
+        )
+    elif cause.kind == BlockerKind.PDB and object_kind == "PodDisruptionBudget":
+        sentences += [_pdb_fix(cluster, pdb) for pdb in cluster.pdbs_by_namespace.get(namespace, ()) if pdb.key == key]
+    elif cause.kind == BlockerKind.TIED_REPLICAS:
+        sentences.append(f"To remove it anyway: {delete_node_command('nodeclaim', candidate.claim.name)}")
+    return ". ".join(sentences)
+
+
+def _pdb_fix(cluster: ClusterState, pdb: PodDisruptionBudget) -> str:
+    """Return a sentence on how to make the PodDisruptionBudget allow an eviction."""
+    if belongs_to_operator(cluster, pdb):  # the operator would undo an edit
+        return f"If all its pods are ready, {SuggestedEdit.ADD_DATABASE_INSTANCE}"
+    edits = edits_to_unblock_pdb(cluster, pdb)
+    verb = "edit" if SuggestedEdit.RELAX_PDB in edits else "describe"
+    command = f"kubectl {verb} pdb -n {shell_quote(pdb.meta.namespace, pdb.meta.name)}"
+    return f"To allow the eviction, {format_fixes([edits])}: `{command}`"
+
+
+def with_silencing_advice(warning: Notice, disruption_reason: ReasonCode) -> Notice:
+    """Return the warning with the command that silences it.
+
+    The original message is kept as ``quoted``, from which reports join such warnings into one for each pool.
+    """
+    message = f"{warning.reason}. {silencing_advice(warning.name)}"
+    original = Reason(disruption_reason, warning.reason.message)
+    return replace(warning, reason=Reason(warning.reason.code, message, quoted=original))
+
+
+def silencing_advice(*node_names: str) -> str:
+    """Return a sentence with the command that annotates the nodes do-not-disrupt, which ends their warnings."""
+    return f"To only silence this warning: {protect_nodes(*node_names)}"

@@ -1,0 +1,153 @@
+"""Warns about a node whose removal is not urgent, but has been blocked for too long.
+
+* *Long blocked:* it has been due for removal for ``BLOCKED_TOO_LONG`` (two days), or has waited that long for a Job.
+* *Stalled:* it has drifted or expired, and only the user can unblock it. Reported after ``_STALLED_AFTER``.
+
+``blocked`` are the plan's entries for one node. A *closed* pool runs no nodes at present (``joinery.sh/closed``).
+"""
+
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Final, NamedTuple
+
+from agent.core.disruption.methods.emptiness import EmptinessMethod
+from agent.core.disruption.methods.underutilization import UnderutilizationMethod
+from agent.core.disruption.warnings.blocker_endings import (
+    POD_STARTUP_TIME,
+    needs_user_action,
+)
+from agent.core.disruption.warnings.fixes import describe_with_fix, with_silencing_advice
+from agent.core.disruption_blockers.blocker import BlockerKind
+from agent.core.disruption_blockers.blocking_rules import find_blockers
+from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.switchovers import has_pdb_with_unready_pods
+from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG, blocked_node_warning
+from agent.core.state.cluster import ClusterState
+from agent.core.state.cron_windows import launches_resume_at
+from agent.core.state.disruption_policies import POLICIES_BY_REASON
+from agent.model.plan import Notice
+from agent.model.reasons import BlockedNode, Reason, ReasonCode
+from agent.model.resources import Resources
+
+_INTENDED_KINDS: Final = frozenset({BlockerKind.CONSOLIDATE_AFTER, BlockerKind.POOL_BUDGET})
+"""The kinds of blockers that the user has configured on the pool on purpose."""
+_STALLED_AFTER: Final = timedelta(minutes=45)
+"""The manual promises a warning within the hour."""
+
+
+class _Due(NamedTuple):
+    """Why a node should be removed, and since when."""
+
+    reason: ReasonCode
+    since: datetime
+
+
+def long_blocked_warning(cluster: ClusterState, candidate: Candidate, blocked: Sequence[BlockedNode]) -> Notice | None:
+    """Return a warning if the node should have been removed long ago, and is not blocked on purpose; else None."""
+    oldest_job_start = min((pod.started_at for pod in candidate.pods_to_wait_for if pod.started_at), default=None)
+    due = _due_by_drift_or_expiry(cluster, candidate) or _due_by_consolidation(cluster, candidate, oldest_job_start)
+    if due is None:
+        return None
+    blocked_since = due.since if oldest_job_start is None else min(due.since, oldest_job_start)
+    if cluster.snapshot.now - blocked_since < BLOCKED_TOO_LONG:
+        return None
+
+    causes = [
+        blocker.as_blocked_node(candidate.node.name, due.reason)
+        for blocker in find_blockers(cluster, candidate, due.reason)
+    ]
+    if not causes:
+        # Only the plan knows of a disruption budget that is used up, or of a pod that fits nowhere else.
+        causes = [entry for entry in blocked if entry.reason == due.reason][:1]
+    causes = [cause for cause in causes if not _is_caused_by_closed_hours(cluster, candidate, cause)]
+    if not causes or any(cause.kind in _INTENDED_KINDS for cause in causes):
+        return None
+    description = describe_with_fix(cluster, candidate, causes[0])
+    return with_silencing_advice(
+        blocked_node_warning(cluster, candidate.claim, candidate.node, due, description), due.reason
+    )
+
+
+def stalled_warning(cluster: ClusterState, candidate: Candidate, blocked: Sequence[BlockedNode]) -> Notice | None:
+    """Return a warning if the node drifted or expired a while ago, and only the user can unblock it; else None."""
+    due = _due_by_drift_or_expiry(cluster, candidate)
+    if due is None or cluster.snapshot.now < _stalled_at(candidate, due):
+        return None
+
+    node = candidate.node
+    causes: list[BlockedNode] = []
+    for blocker in find_blockers(cluster, candidate, due.reason):
+        if needs_user_action(cluster, candidate, blocker):
+            causes.append(blocker.as_blocked_node(node.name, due.reason))
+    for entry in blocked:  # only the plan knows of a pod that fits nowhere else
+        if entry.reason == due.reason and entry.kind == BlockerKind.NO_TARGET_NODE and entry.until is None:
+            causes.append(entry)
+    causes = [cause for cause in causes if not _is_caused_by_closed_hours(cluster, candidate, cause)]
+    if not causes:
+        return None
+
+    state = f"has been {due.reason} since {due.since.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+    message = f"node {node.name} {state}, but {describe_with_fix(cluster, candidate, causes[0])}"
+    return with_silencing_advice(Notice("Node", node.name, Reason("NodeKept", message), uid=node.meta.uid), due.reason)
+
+
+def _stalled_at(candidate: Candidate, due: _Due) -> datetime:
+    """Return when a drifted or expired node counts as stalled."""
+    # A closed pool launches no replacement, so the time counts from its opening.
+    return (launches_resume_at(candidate.pool, due.since) or due.since) + _STALLED_AFTER
+
+
+def _due_by_drift_or_expiry(cluster: ClusterState, candidate: Candidate) -> _Due | None:
+    """Return the earlier of the node's drift and its expiry, or None if neither has happened."""
+    past: list[_Due] = []
+    for reason, policy in POLICIES_BY_REASON.items():  # only Drifted and Expired have a `grace_period_start`
+        since = policy.grace_period_start(candidate.claim) if policy.grace_period_start is not None else None
+        if since is not None and since <= cluster.snapshot.now:
+            past.append(_Due(reason, since))
+    return min(past, key=lambda due: due.since, default=None)
+
+
+def _due_by_consolidation(
+    cluster: ClusterState, candidate: Candidate, oldest_job_start: datetime | None
+) -> _Due | None:
+    """Return since when the node has been empty, or has run only small Jobs. None if it has not."""
+    if candidate.idle_since is None:
+        return None
+    if EmptinessMethod().why_disrupt(cluster, candidate):
+        return _Due(EmptinessMethod.reason, candidate.idle_since)
+    is_static_pool = candidate.pool.replicas is not None
+    if oldest_job_start is not None and not is_static_pool and _runs_only_small_jobs(candidate):
+        return _Due(UnderutilizationMethod.reason, max(oldest_job_start, candidate.idle_since))
+    return None
+
+
+def _runs_only_small_jobs(candidate: Candidate) -> bool:
+    """Return whether the node has only pods that must finish, and they request under a quarter of each resource."""
+    if len(candidate.pods_to_wait_for) != len(candidate.pods) or candidate.headroom:
+        return False
+    requests = Resources.total(pod.requests for pod in candidate.pods_to_wait_for)
+    return all(4 * amount < candidate.node.allocatable.amount(name) for name, amount in requests.items() if amount)
+
+
+def _is_caused_by_closed_hours(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> bool:
+    """Return whether the node's pool is closed or has just opened, and the cause is a lack of nodes or replicas.
+
+    Such a lack is expected then, and gets no warning. ``launches_resume_at`` is None for a pool that is open.
+    """
+    now = cluster.snapshot.now
+    pool = candidate.pool
+    is_or_was_closed = launches_resume_at(pool, now) or launches_resume_at(pool, now - POD_STARTUP_TIME)
+    if not is_or_was_closed:
+        return False
+
+    due = _due_by_drift_or_expiry(cluster, candidate)
+    if due is not None:
+        stalled_at = _stalled_at(candidate, due)
+        is_stalled_for_a_day = now - stalled_at > timedelta(days=1)
+        if is_stalled_for_a_day and not launches_resume_at(pool, stalled_at):
+            # It stalled while the pool was open. Its warning must not end each night, and be sent again each morning.
+            return False
+
+    if cause.kind == BlockerKind.PDB:
+        return has_pdb_with_unready_pods(cluster, candidate)
+    return cause.kind in {BlockerKind.NO_TARGET_NODE, BlockerKind.NO_REPLACEMENT, BlockerKind.REPLICAS}

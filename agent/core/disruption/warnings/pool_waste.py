@@ -1,0 +1,74 @@
+"""Warns once for each NodePool whose blocked consolidation wastes much money. ``blocked_savings`` measures that.
+
+Reports parse the warning: it has the code NodeKept, and its title as ``Reason.quoted``.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from agent.core.disruption.blocked_savings import find_wasteful_nodes, reported_waste_per_hour, waste_by_pool
+from agent.core.disruption.blocking_workloads import (
+    ACCEPT_DOWNTIME,
+    CAUSES_WITH_PRINTED_EDITS,
+    PRINT_EDITS_COMMAND,
+    find_blocking_workloads,
+)
+from agent.core.disruption.methods.underutilization import UnderutilizationMethod
+from agent.core.disruption.warnings.fixes import silencing_advice
+from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
+from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.state.cluster import ClusterState
+from agent.model.plan import BlockedSavings, Notice
+from agent.model.reasons import Reason, format_monthly_price, pluralize
+from agent.model.user_messages import shell_quote
+
+_MAX_NODES_IN_COMMAND: Final = 5
+_MAX_NODES_ANALYZED: Final = 100
+"""The waste warning is rebuilt in every cycle, so it analyzes the workloads of only this many nodes."""
+
+
+def waste_warnings(cluster: ClusterState) -> Iterator[Notice]:
+    """Yield a warning for each pool whose waste is worth reporting."""
+    for waste in cluster.once(waste_by_pool).values():
+        if waste.is_reported and (blocked_nodes := find_wasteful_nodes(cluster, waste)):
+            yield _waste_warning(cluster, waste, blocked_nodes)
+
+
+def _waste_warning(
+    cluster: ClusterState, waste: BlockedSavings, blocked_nodes: Sequence[tuple[Candidate, DisruptionBlocker]]
+) -> Notice:
+    """Return the warning about a pool's waste: the amount, the fix for each workload, then those for the whole pool.
+
+    ``blocked_nodes`` are the wasteful nodes with their blockers, the worst first.
+    """
+    nodes = [candidate for candidate, _ in blocked_nodes]
+    pool = nodes[0].pool
+    wasted_per_hour = reported_waste_per_hour(nodes, waste)
+    title = (
+        f"NodePool {pool.name} wastes about {format_monthly_price(wasted_per_hour)} on {pluralize(len(nodes), 'node')}"
+    )
+    parts = [title, f"its blocked nodes cost {format_monthly_price(sum(node.price for node in nodes))} in total"]
+
+    workloads = find_blocking_workloads(cluster, nodes[:_MAX_NODES_ANALYZED])
+    parts += workloads.describe()
+    if len(nodes) > _MAX_NODES_ANALYZED:
+        parts.append(f"these are the workloads of the {_MAX_NODES_ANALYZED} worst nodes; to see all: `joinery cost`")
+    if not CAUSES_WITH_PRINTED_EDITS.isdisjoint(workloads.by_cause):
+        parts.append(f"to print the edits: `{PRINT_EDITS_COMMAND}`")
+    # Some blockers are not in the list of workloads, such as a volume that no pod uses. Show the worst node's.
+    for candidate, blocker in blocked_nodes:
+        if blocker.cause is None or blocker.kind is BlockerKind.WORK:
+            parts.append(f"node {candidate.node.name} is not removed: {blocker.message}")
+            break
+
+    if waste.is_from_jobs:
+        parts.append("to keep such pods off large nodes, give Jobs and CI runners a tainted NodePool of their own")
+    if workloads.downtime_pools:
+        parts.append(f"as a last resort, {ACCEPT_DOWNTIME}: {workloads.downtime_command}")
+    if len(nodes) > 1:
+        parts.append(f"to see each node: `joinery explain nodepool/{shell_quote(pool.name)}`")
+    worst_node_names = [candidate.node.name for candidate in nodes[:_MAX_NODES_IN_COMMAND]]
+    parts.append(silencing_advice(*worst_node_names))
+
+    reason = Reason("NodeKept", "; ".join(parts), quoted=Reason(UnderutilizationMethod.reason, title))
+    return Notice("NodePool", pool.name, reason, uid=pool.meta.uid, wasted_nano_usd=wasted_per_hour)
