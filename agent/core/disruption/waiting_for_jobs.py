@@ -30,7 +30,7 @@ from agent.core.draining.delay_warnings import describe_unfinished_work, may_nev
 from agent.core.provisioning.dedicated_job_nodes import has_job_node_taint
 from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.state.cluster import object_ref
-from agent.core.state.node_disruptions import policy_of
+from agent.core.state.disruption_policies import policy_of
 from agent.model import names
 from agent.model.actions import SetFinishing
 from agent.model.kubernetes import Node, Pod
@@ -227,7 +227,7 @@ def _report_awaited_pods(
     plan: DisruptionPlanBuilder, finishing: Iterable[_FinishingNode], reasons_that_wait: Collection[ReasonCode]
 ) -> None:
     """Replace the plan's entries about each tainted node by a single one, which names the pods that it waits for."""
-    # `disrupt._soonest_first` has sorted `plan.blocked`, so that a blocker's earliest deadline comes first.
+    # `run_methods` has sorted `plan.blocked`, so that a blocker's earliest deadline comes first.
     deadline_entries: dict[str, BlockedNode] = {}
     for entry in plan.blocked:
         if entry.kind == BlockerKind.WORK and entry.until is not None:

@@ -12,8 +12,8 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from agent.core.disruption.disrupt import METHODS
 from agent.core.disruption.effects_on_pods import DRIFT, WorkloadName, predict_move_effect, workload_name
+from agent.core.disruption.methods.run_in_order import METHODS
 from agent.core.disruption.replica_separation import separated_pods
 from agent.core.disruption_blockers.candidates import Candidate, find_candidates
 from agent.core.disruption_blockers.unmovable_pods import find_stranded_pod

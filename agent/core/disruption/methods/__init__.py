@@ -1,5 +1,5 @@
 """One module for each reason to disrupt a node, like Karpenter's disruption methods.
 
 Start with ``method``, which has the base classes and the default algorithm. ``drift`` is a typical subclass: it only
-says which nodes it applies to. ``disrupt.METHODS``, in the parent package, lists the methods in the order they run.
+says which nodes it applies to. ``run_in_order`` lists the methods, and runs them.
 """

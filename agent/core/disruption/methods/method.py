@@ -3,7 +3,7 @@
 A method is one reason to disrupt nodes, such as drift. Most subclasses only implement ``why_disrupt``, which says
 whether the reason applies to a node. The inherited ``disrupt`` then skips the nodes that are blocked, simulates the
 removal of the others, and adds those that can be replaced (``node_selection``) to the plan. `joinery explain` asks the
-same objects, so it agrees with the plan. ``disrupt.METHODS`` lists the methods in the order they run.
+same objects, so it agrees with the plan. ``run_in_order`` lists the methods in the order they run.
 
 A gang is a group of pods that can only start together (a PodGroup). Its nodes are disrupted together or not at all, so
 that it restarts only once.
@@ -29,7 +29,7 @@ from agent.core.disruption_blockers.running_gangs import (
     group_by_shared_gangs,
 )
 from agent.core.state.cluster import ClusterState
-from agent.core.state.node_disruptions import Urgency, policy_of
+from agent.core.state.disruption_policies import Urgency, policy_of
 from agent.model.names import ClaimName
 from agent.model.reasons import ReasonCode
 
@@ -53,7 +53,7 @@ class DisruptionMethod(ABC):
     """
 
     reason: ReasonCode
-    """The key of the method's row in ``node_disruptions.POLICIES_BY_REASON``, which sets its urgency and its budget."""
+    """The key of the method's row in ``disruption_policies.POLICIES_BY_REASON``, which sets its urgency and budget."""
     waits_for_jobs = True
     """Whether ``waiting_for_jobs`` taints a node for this reason while the node's run-once pods finish."""
 
