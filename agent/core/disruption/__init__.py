@@ -7,6 +7,8 @@ itself is in ``core.draining``, and the rules that protect a node are in ``core.
 
 The other modules, by topic:
 
+* Used by ``plan_builder``: ``disrupt_actions``, ``nodes_awaiting_pods``.
+* The order in which a closed NodePool is drained: the package ``closing``.
 * Which nodes can be replaced together: ``node_selection``.
 * Nodes that take no pods from consolidation: ``consolidation_targets``.
 * Too little capacity for a replacement: ``terminate_first``, ``memory_usage_fallback``.
@@ -15,7 +17,7 @@ The other modules, by topic:
 * Deleted objects whose node has data: ``deleted_nodeclaims``, ``deleted_nodes_with_data``.
 * Undoing the deletion of a NodeClaim: ``returning_nodes``.
 * Replicas that share one node: ``replica_separation``, ``second_nodes``, ``colocation_notes``.
-* Warnings and advice: ``blocked_node_warnings``, ``blocked_savings``, ``blocking_workloads``, ``effects_on_pods``,
+* Warnings and advice: the package ``warnings``, ``blocked_savings``, ``blocking_workloads``, ``effects_on_pods``,
   ``data_at_closing``, ``warnings_during_closed_hours``.
 * State that lasts across cycles: ``oversized_job_nodes``, ``rebalance_recommendations``.
 """

@@ -18,7 +18,8 @@ from datetime import datetime, timedelta
 from agent.core.disruption.methods.drift import DriftMethod
 from agent.core.disruption.methods.emptiness import EmptinessMethod, empty_nodes_to_be_removed
 from agent.core.disruption.methods.expiration import ExpirationMethod, expires_soon
-from agent.core.disruption.plan_builder import DisruptionPlanBuilder, pods_yet_to_move
+from agent.core.disruption.nodes_awaiting_pods import pods_yet_to_move
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption_blockers.blocker import START_DELAYING_KINDS
 from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import as_candidate

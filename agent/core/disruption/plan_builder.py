@@ -10,36 +10,33 @@ A few methods add to ``actions`` without ``disrupt``, such as for a NodeClaim th
 Sets of names here mix Node names and NodeClaim names, because a NodeClaim has no Node until its instance has joined.
 """
 
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from typing import Final
 
 import msgspec
 
 from agent.core.consolidation.savings import Replacement
+from agent.core.disruption.disrupt_actions import DisruptActionFactory, with_shared_replacements
+from agent.core.disruption.nodes_awaiting_pods import find_reserved_nodes
 from agent.core.disruption.simulation import RemovalSimulation, simulate
 from agent.core.disruption_blockers.blocker import DisruptionBlocker
-from agent.core.disruption_blockers.blocking_rules import drain_deadline
-from agent.core.disruption_blockers.candidates import STUCK_NODE_TIMEOUT, Candidate
+from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
 from agent.core.disruption_blockers.running_gangs import blockers_for_pending_gangs, group_by_shared_gangs
-from agent.core.draining.eviction_order import deletion_requested_at
 from agent.core.draining.workloads.awaited_replacements import (
     consolidation_paused_until,
-    terminating_without_replacement,
 )
-from agent.core.draining.workloads.workload_replicas import replicas_of
-from agent.core.provisioning.provisioner import build_scheduling_input, may_launch
+from agent.core.provisioning.provisioner import may_launch
+from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.input_and_result import SchedulingResult
-from agent.core.scheduling.pod_classification import find_preemptors, is_expendable, is_reschedulable, pods_launched_for
-from agent.core.scheduling.unrepeatable_work import never_started
-from agent.core.state.cluster import ClusterState, StateNode, object_ref
-from agent.core.state.node_disruptions import NodeDisruption, Urgency, policy_of
+from agent.core.state.cluster import ClusterState
+from agent.core.state.disruption_policies import policy_of
 from agent.core.verification.pod_moves import check_pods_rescheduled
-from agent.model.actions import DisruptNode, Launch
+from agent.model.actions import DisruptNode
 from agent.model.kubernetes import Node, NodeClaim, Pod
-from agent.model.names import ClaimName, NodeName, PodKey
-from agent.model.reasons import BlockedNode, Reason, ReasonCode, format_duration
+from agent.model.names import ClaimName, PodKey
+from agent.model.reasons import BlockedNode, ReasonCode
 
 
 class ConsolidationFindings(msgspec.Struct, frozen=True):
@@ -75,21 +72,32 @@ class DisruptionPlanBuilder:
             result: Where it placed them.
             pod_event_times: When a pod arrived on a node or left it, by NodeClaim name; only this cycle's events.
         """
-        self.cluster = cluster
-        self.candidates = candidates
-        self.pods = tuple(pods)
+        # What the plan starts from.
+        self.cluster: Final = cluster
+        self.candidates: Final = candidates
+        self.pod_event_times: Final = pod_event_times
+        pods = tuple(pods)
+        self.gang_blockers: Final = blockers_for_pending_gangs(cluster, pods)
+        """A blocker, by NodeClaim name, for each unused node whose gang (PodGroup) still waits for its other nodes."""
+        self.reserved_nodes: Final = find_reserved_nodes(cluster, result)
+        """The names of the nodes and NodeClaims whose free capacity is meant for evicted or preempting pods."""
+
+        # The decisions, which ``disrupt`` keeps consistent with each other.
+        self.pods = pods
         """The pods that this plan schedules. ``disrupt`` adds those of the disrupted nodes."""
         self.result = result
         """The placements and launches for ``pods``."""
-        self.budgets = BudgetTracker(cluster)
+        self.budgets: Final = BudgetTracker(cluster)
         self._counted_in_budgets: set[tuple[ClaimName, ReasonCode]] = set()
         self.actions: list[DisruptNode] = []
         self.disrupted: set[str] = set()
         """The names of the nodes and NodeClaims that this plan disrupts."""
+
+        # Findings, to which any step may add. They do not affect ``simulate`` or ``disrupt``.
         self.blocked: list[BlockedNode] = []
         """The nodes that a method would disrupt, each with what prevents it. A node can have an entry for each reason.
 
-        Later steps read and rewrite the entries: ``terminate_first``, ``plan_disruption`` and ``waiting_for_jobs``.
+        Later steps read and rewrite the entries: ``terminate_first``, ``run_in_order`` and ``waiting_for_jobs``.
         """
         self.unschedulable_pods: set[PodKey] = set()
         """The pods that fit nowhere in some simulation that may launch nodes. Consolidation's do not count."""
@@ -98,11 +106,6 @@ class DisruptionPlanBuilder:
         if consolidation_resumes_at := cluster.once(consolidation_paused_until):
             self.recheck_times.append(consolidation_resumes_at)
         self.consolidation = ConsolidationFindings()
-        self.gang_blockers = blockers_for_pending_gangs(cluster, self.pods)
-        """A blocker, by NodeClaim name, for each unused node whose gang (PodGroup) still waits for its other nodes."""
-        self.reserved_nodes = _reserved_replacements(cluster, result) | _nominated_nodes(cluster)
-        """The names of the nodes and NodeClaims whose free capacity is meant for evicted or preempting pods."""
-        self.pod_event_times = pod_event_times
 
     def simulate(
         self,
@@ -197,7 +200,6 @@ class DisruptionPlanBuilder:
         """
         if simulation is None:
             simulation = self.empty_simulation()
-        launches = simulation.replacement.launches
         result = simulation.replacement.result
         # This comes before any change to the plan, so that an invalid disruption leaves no trace.
         if not immediately:
@@ -205,76 +207,22 @@ class DisruptionPlanBuilder:
                 self.cluster, {c.node.name for c in candidates}, result, simulation.unschedulable_pods
             )
 
-        matcher = _ReplacementMatcher(self.cluster, self.result, simulation.replacement)
-        old_price = sum(c.price for c in candidates) or 1  # an unknown price is 0, and this is a divisor
-        new_price = sum(launch.price_nano_usd for launch in launches)
+        factory = DisruptActionFactory(self.cluster, candidates, self.result, simulation.replacement)
         actions: dict[ClaimName, DisruptNode] = {}
         for candidate in candidates:
-            launch_ids, awaited_claims = matcher.assign(candidate)
-            self.disrupted |= {candidate.claim.name, candidate.node.name}
-            message_suffix = _describe_run_once_pods(self.cluster, candidate, reason) + _describe_lost_data(
-                self.cluster, candidate
-            )
-            # If nodes at $3 and $1 are replaced by one at $2, their shares are $1.50 and $0.50.
-            share_of_new_price = new_price * candidate.price // old_price
-            actions[candidate.claim.name] = DisruptNode(
-                reason=Reason(reason, messages[candidate.claim.name] + message_suffix),
-                claim=object_ref(candidate.claim.meta),
-                node=object_ref(candidate.node.meta),
-                pool=candidate.pool.name,
-                savings_nano_usd=candidate.price - share_of_new_price,
-                replacements=tuple(sorted(launch_ids)),
-                waits_for=() if immediately else tuple(sorted(awaited_claims)),
-                expendable=pods_needing_no_node(self.cluster, candidate.node.name),
-                deadline=drain_deadline(self.cluster, candidate, reason),
-            )
+            name = candidate.claim.name
+            self.disrupted |= {name, candidate.node.name}
+            actions[name] = factory.create(candidate, reason, messages[name], immediately=immediately)
         if not immediately:
             # A gang restarts as a whole, so none of its nodes is drained before all replacements are ready.
             for group in group_by_shared_gangs(candidates):
-                actions |= _with_shared_replacements({c.claim.name: actions[c.claim.name] for c in group})
+                actions |= with_shared_replacements({c.claim.name: actions[c.claim.name] for c in group})
 
         self.actions += actions.values()
         self.pods = self.with_pods_of(candidates)
         self.result = msgspec.structs.replace(result, failures=(*result.failures, *simulation.failures))
         for candidate in candidates:
             self.use_budget(candidate, reason)
-
-    def claims_awaiting_pods(self) -> set[ClaimName]:
-        """Return the NodeClaims that were launched for a pod which has yet to move, and may still move there.
-
-        Their nodes look empty, but must not be removed.
-        """
-        moving = pods_yet_to_move(self.cluster)
-        if not moving:
-            return set()
-        moving_pods = [pod for pod in self.cluster.snapshot.pods if pod.key in moving]
-        # A NodeClaim no longer awaits a pod that will reliably go to another node. While a pod is terminating, no
-        # placement is reliable: the capacity that its replacement pod needs may still look free.
-        is_any_terminating = any(pod.meta.deleted_at is not None for pod in moving_pods)
-        destinations = {} if is_any_terminating else self._reliable_destinations(moving_pods)
-
-        awaiting: set[ClaimName] = set()
-        for claim in self.cluster.snapshot.claims:
-            for key in pods_launched_for(claim):
-                goes_elsewhere = key in destinations and destinations[key] != claim.node_name
-                if key in moving and not goes_elsewhere:
-                    awaiting.add(claim.name)
-                    break
-        return awaiting
-
-    def _reliable_destinations(self, pods: Iterable[Pod]) -> dict[PodKey, str]:
-        """Return the existing node that the plan has chosen for each pod, if kube-scheduler will probably agree."""
-        idle_nodes = {node.name for node in self.cluster.snapshot.nodes if node.is_idle}
-        planned_nodes = {placement.pod: placement.node for placement in self.result.placements}
-        destinations: dict[PodKey, str] = {}
-        for pod in pods:
-            node_name = planned_nodes.get(pod.key)
-            if node_name is None:
-                continue
-            # kube-scheduler avoids nodes with the idle taint, and nodes that run other replicas of the pod.
-            if node_name not in idle_nodes and node_name not in replicas_of(self.cluster, pod.owner_uid).count_by_node:
-                destinations[pod.key] = node_name
-        return destinations
 
     def nodes_expecting_pods(self) -> frozenset[str]:
         """Return the names of the nodes and NodeClaims whose free capacity is meant for pods that have not arrived."""
@@ -296,158 +244,3 @@ class DisruptionPlanBuilder:
             is_disrupted = claim.is_being_removed or claim.name in self.disrupted
             if node is not None and not is_disrupted and claim.name not in snapshot.busy:
                 yield claim, node
-
-
-class _ReplacementMatcher:
-    """Works out which new nodes replace which old node, after several nodes were simulated together."""
-
-    def __init__(self, cluster: ClusterState, before: SchedulingResult, replacement: Replacement) -> None:
-        launches = replacement.launches
-        self._launch_by_id = {launch.id: launch for launch in launches}
-        self._placement_by_pod = {placement.pod: placement for placement in replacement.result.placements}
-        self._starting_claim_by_node: dict[str | None, ClaimName] = {
-            claim.node_name: claim.name
-            for claim in cluster.snapshot.claims
-            if claim.node_name is not None and not cluster.is_ready_to_take_over(claim)
-        }
-        self._unassigned_static_launches: list[Launch] = [
-            launch for launch in launches if cluster.pools_by_name[launch.draft.pool].replicas is not None
-        ]
-        self._incoming_pods_by_node: defaultdict[str | None, list[PodKey]] = defaultdict(list)
-        for placement in before.placements:
-            self._incoming_pods_by_node[placement.node].append(placement.pod)
-
-    def assign(self, candidate: Candidate) -> tuple[set[int], set[ClaimName]]:
-        """Return the IDs of the launches that replace the node, and the NodeClaims that its drain must wait for.
-
-        Call it once for each node, because it uses up the launches of static pools.
-        """
-        # A pod that the plan had sent to this node needs the replacement as much as one that runs there.
-        pod_keys = [pod.key for pod in candidate.pods] + self._incoming_pods_by_node[candidate.node.name]
-        placements = [self._placement_by_pod[key] for key in pod_keys if key in self._placement_by_pod]
-        launch_ids = {p.launch for p in placements if p.launch is not None and p.launch in self._launch_by_id}
-
-        # A static pool (one with spec.replicas) replaces each of its nodes, whatever runs on it.
-        for launch in self._unassigned_static_launches:
-            if launch.draft.pool == candidate.pool.name:
-                self._unassigned_static_launches.remove(launch)
-                launch_ids.add(launch.id)
-                break
-
-        # The drain waits for every target node that is not ready, even if that was launched for other pods.
-        awaited_claims = {self._launch_by_id[launch_id].draft.name for launch_id in launch_ids}
-        for placement in placements:
-            if placement.claim is not None:
-                awaited_claims.add(ClaimName(placement.claim))
-            if placement.node in self._starting_claim_by_node:
-                awaited_claims.add(self._starting_claim_by_node[placement.node])
-        return launch_ids, awaited_claims
-
-
-def _with_shared_replacements(actions: Mapping[ClaimName, DisruptNode]) -> dict[ClaimName, DisruptNode]:
-    """Return copies of the disruptions in which each node waits for the replacements of all of them."""
-    launch_ids: set[int] = set()
-    awaited_claims: set[ClaimName] = set()
-    for action in actions.values():
-        launch_ids.update(action.replacements)
-        awaited_claims.update(action.waits_for)
-    replacements = tuple(sorted(launch_ids))
-    waits_for = tuple(sorted(awaited_claims))
-    return {
-        name: msgspec.structs.replace(action, replacements=replacements, waits_for=waits_for)
-        for name, action in actions.items()
-    }
-
-
-def _describe_lost_data(cluster: ClusterState, candidate: Candidate) -> str:
-    """Return a suffix for the disruption's message that names a volume on the node's disks, or "" if it has none."""
-    volumes = cluster.local_volumes.get(candidate.node.name, ())
-    if not volumes:
-        return ""
-    # A volume that no user has marked as disposable is the greater loss.
-    volume = min(volumes, key=lambda volume: volume.is_disposable)
-    data = "disposable data" if volume.is_disposable else "data"
-    return f"; the {data} of {volume.owner} is lost with the node"
-
-
-def _describe_run_once_pods(cluster: ClusterState, candidate: Candidate, reason: ReasonCode) -> str:
-    """Return a suffix for the disruption's message that says whether the node's run-once pods may finish first.
-
-    Run-once pods, such as CI jobs, lose their work when they are evicted. If the node has none that must finish, the
-    suffix names a pod that has never started, or is "".
-    """
-    if not candidate.must_finish_pods:
-        for pod in cluster.pods_by_node.get(candidate.node.name, ()):
-            if never_started(cluster.snapshot, pod):
-                return f"; pod {pod.key} has never started ({pod.waiting or 'Pending'})"
-        return ""
-
-    first_pod = min(pod.key for pod in candidate.must_finish_pods)
-    disruption = NodeDisruption.of_claim(
-        cluster.snapshot, candidate.claim, candidate.node, None, candidate.pool, candidate.must_finish_pods
-    )
-    cannot_wait = (
-        disruption.skips_graceful_drain or disruption.is_reclaimed or policy_of(reason).urgency is Urgency.REPAIR
-    )
-    if cannot_wait:
-        return f"; the drain cannot wait for work that cannot be rerun, such as pod {first_pod}"
-    limit = ""
-    if (grace_seconds := candidate.claim.termination_grace_seconds) is not None:
-        limit = f", for at most {format_duration(grace_seconds)} (terminationGracePeriod)"
-    return f"; work that cannot be rerun, such as pod {first_pod}, may finish first{limit}"
-
-
-def pods_needing_no_node(cluster: ClusterState, node_name: NodeName) -> tuple[PodKey, ...]:
-    """Return the pods that an operator runs only for this node, and the expendable ones (such as low priority)."""
-    pods = cluster.pods_by_node.get(node_name, ())
-    return tuple(pod.key for pod in pods if pod.belongs_to_node or is_expendable(cluster.snapshot, pod))
-
-
-def pods_yet_to_move(cluster: ClusterState) -> frozenset[PodKey]:
-    """Return the pods that still have to move off nodes whose disruption began in an earlier cycle.
-
-    A pod that has been terminating for ``STUCK_NODE_TIMEOUT`` is stuck and no longer counts, unless its controller
-    creates the replacement pod only once it is gone.
-    """
-    now = cluster.snapshot.now
-    keys: set[PodKey] = set()
-    for _, node in cluster.disruptions():
-        for pod in cluster.pods_by_node.get(node.name, ()):
-            # ``deletion_requested_at`` is ``now`` for a pod that is not terminating, so every such pod counts.
-            if is_reschedulable(pod) or deletion_requested_at(pod, now) > now - STUCK_NODE_TIMEOUT:
-                keys.add(pod.key)
-    keys.update(pod.key for pod in terminating_without_replacement(cluster))
-    return frozenset(keys)
-
-
-def _nominated_nodes(cluster: ClusterState) -> frozenset[str]:
-    """Return the names of the nodes on which kube-scheduler is preempting pods for a pending one.
-
-    The plan does not place that pending pod, so the capacity that it needs would look free.
-    """
-    preemptors = find_preemptors(cluster.snapshot, cluster.unbound_pods)
-    return frozenset(pod.nominated_node for pod in cluster.unbound_pods if pod.nominated_node and pod.key in preemptors)
-
-
-def _reserved_replacements(cluster: ClusterState, scheduled: SchedulingResult) -> frozenset[str]:
-    """Return the names of the nodes and NodeClaims that were launched to replace nodes that are being disrupted.
-
-    Such a node looks empty until the pods arrive, so other pods must not use its capacity. A replacement that has
-    not joined yet is left out if ``scheduled`` places pods on it, because those pods already use up its capacity.
-    """
-    moving = set(pods_yet_to_move(cluster))
-    for claim in cluster.snapshot.claims:
-        # The action in progress on a busy NodeClaim may be its disruption, which the cluster does not show yet.
-        if claim.name in cluster.snapshot.busy and (node := cluster.node_of(claim)) is not None:
-            moving |= {pod.key for pod in cluster.pods_by_node.get(node.name, ())}
-    if not moving:
-        return frozenset()
-
-    claims_with_placements = {placement.claim for placement in scheduled.placements}
-    reserved: set[str] = set()
-    for claim in cluster.snapshot.claims:
-        if claim.name in claims_with_placements or claim.is_being_removed:
-            continue
-        if not moving.isdisjoint(pods_launched_for(claim)):
-            reserved |= StateNode(cluster.node_of(claim), claim).names
-    return frozenset(reserved)

@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from agent.core.disruption.methods.method import DisruptionMethod
+from agent.core.disruption.nodes_awaiting_pods import claims_awaiting_pods
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import last_target_blocker
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
@@ -69,7 +70,7 @@ class EmptinessMethod(DisruptionMethod):
         if not messages or _has_pod_awaiting_scheduler(cluster):
             return
 
-        awaiting_pods = plan.claims_awaiting_pods()
+        awaiting_pods = claims_awaiting_pods(plan.cluster, plan.result)
         limited_pools = _pools_at_limit(plan)
         chosen: list[Candidate] = []
         removed_names = set(plan.disrupted)
@@ -122,7 +123,7 @@ def empty_nodes_to_be_removed(plan: DisruptionPlanBuilder) -> list[Candidate]:
     """
     cluster = plan.cluster
     method = EmptinessMethod()
-    skipped_names = plan.disrupted | plan.claims_awaiting_pods() | plan.gang_blockers.keys()
+    skipped_names = plan.disrupted | claims_awaiting_pods(plan.cluster, plan.result) | plan.gang_blockers.keys()
     nodes: list[Candidate] = []
     for candidate in plan.candidates:
         if not method.why_disrupt(cluster, candidate) or candidate.claim.name in skipped_names:

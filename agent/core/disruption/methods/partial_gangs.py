@@ -9,8 +9,10 @@ nodes of gangs in back-off. The nodes have never run a pod, so disruption budget
 from collections.abc import Sequence
 
 from agent.core import state_in_configmap
+from agent.core.disruption.disrupt_actions import pods_needing_no_node
 from agent.core.disruption.methods.method import DisruptionMethod
-from agent.core.disruption.plan_builder import DisruptionPlanBuilder, pods_needing_no_node, pods_yet_to_move
+from agent.core.disruption.nodes_awaiting_pods import pods_yet_to_move
+from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.scheduling.gangs import (
     GANG_INCOMPLETE,
