@@ -4,7 +4,8 @@
 nodes are not handled here. Prices are in nano-dollars per hour throughout.
 
 * ``underutilized_nodes``: the strategy, that is, which sets of nodes to try and in what order. Start here.
-* ``find_commands``: runs that strategy with the real scheduler, and explains why the other nodes are not consolidated.
+* ``find_commands``: runs that strategy with the real scheduler.
+* ``why_unconsolidated``: explains why the other nodes are not consolidated.
 * ``replacement_planner``: finds the replacement for one set of nodes.
 * ``validation``: checks a result again, because the cluster changes while the search runs.
 
@@ -13,5 +14,6 @@ They use two quick estimates, ``fit_on_existing_nodes`` and ``price_on_new_nodes
 * ``savings``: a saving must justify the evictions that it takes.
 * ``cpu_credits``: a burstable instance may cost more than its list price.
 * ``replica_spread``: a Service's replicas must not end up on one node.
+* ``pod_restrictions``: pods keep their met preferences and their spread, as hard requirements.
 * ``pods_without_requests``: a pod that requests no memory still needs some.
 """

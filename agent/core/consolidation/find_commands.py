@@ -1,12 +1,8 @@
-"""Searches one snapshot for a consolidation, and explains why the other nodes are not consolidated.
+"""Searches one snapshot for a consolidation.
 
 The result is a *command*, as in Karpenter: the nodes to remove, and their replacement. The base class, in
 ``underutilized_nodes``, chooses which sets of nodes to try. Each set is checked with the real scheduler (see
-``replacement_planner``), under stricter rules than kube-scheduler's:
-
-* A scheduling preference that a pod has met now must still be met afterwards.
-* Replicas on several nodes must not end up on one.
-* The saving must survive the cost of CPU credits on T instances.
+``replacement_planner``), under the stricter rules of ``pod_restrictions``.
 
 An *objection* is a message for users that says why a set of nodes cannot be consolidated. A *rejection* is an objection
 to a replacement that the scheduler did find. Prices and savings are in nano-dollars per hour. Of a ``Candidate``:
@@ -15,15 +11,14 @@ to a replacement that the scheduler did find. Prices and savings are in nano-dol
 * ``job_rank`` sorts nodes with Job pods last, and ``disturbance`` breaks ties in favor of small and young pods.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from functools import cached_property
-from itertools import chain
-from math import inf
 from typing import Final
 
 from msgspec.structs import replace
 
 from agent.core.consolidation.fit_on_existing_nodes import PodMoveSimulator
+from agent.core.consolidation.pod_restrictions import PodRestrictions
 from agent.core.consolidation.price_on_new_nodes import NewNodePrices
 from agent.core.consolidation.replacement_planner import (
     Objection,
@@ -31,31 +26,25 @@ from agent.core.consolidation.replacement_planner import (
     ReplacementPlanner,
     ValidationCheck,
 )
-from agent.core.consolidation.replica_spread import bar_from_sibling_node, find_sibling_nodes
 from agent.core.consolidation.savings import (
-    MIN_SAVING_FRACTION,
     ConsolidationCommand,
     Replacement,
     SavingsPolicy,
-    hourly_saving,
     total_price,
 )
 from agent.core.consolidation.underutilized_nodes import ConsolidationStrategy
-from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
 from agent.core.provisioning.scheduling_run import start_scheduling
 from agent.core.scheduling.existing_nodes import ExistingNode
 from agent.core.scheduling.input_and_result import SchedulingInput
-from agent.core.scheduling.met_preferences import require_met_preferences
 from agent.core.state.cluster import ClusterState
 from agent.core.verification.pod_moves import check_replacements_cheaper
-from agent.model.kubernetes import NodePool, Pod
+from agent.model.kubernetes import NodePool
 from agent.model.names import ClaimName, PodKey
-from agent.model.reasons import pluralize
 from agent.model.resources import Resources
 
-_MAX_SINGLE_NODE_TRIES: Final = 10
+MAX_SINGLE_NODE_TRIES: Final = 10
 """This many nodes are tried one by one if no set of nodes can be removed. Each try takes as long as a decision."""
 _MAX_UTILIZATION_TO_SHRINK: Final = 0.75
 """The next smaller node has half the size. One that is fuller than this would have to give away too many pods."""
@@ -64,8 +53,7 @@ _MAX_UTILIZATION_TO_SHRINK: Final = 0.75
 class ConsolidationSearch(ConsolidationStrategy):
     """One search for nodes to consolidate. It changes its own simulation as it runs, so it cannot be repeated.
 
-    Call either ``find_command``, followed by ``explain_unconsolidated`` if that found nothing, or
-    ``nodes_to_phase_out``.
+    Call either ``find_command`` or ``nodes_to_phase_out``.
     """
 
     def __init__(
@@ -106,16 +94,11 @@ class ConsolidationSearch(ConsolidationStrategy):
             original_candidates={candidate.claim.name: candidate for candidate in candidates},
         )
 
-        # The stricter rules are enforced by turning them into hard requirements on copies of the pods.
-        pods = chain.from_iterable(candidate.pods for candidate in candidates)
-        self._met_preferences = {} if ignore_preferences else require_met_preferences(cluster, pods)
-        """By pod: the fields that make its met preferences required."""
-        self._sibling_nodes = {} if ignore_preferences else find_sibling_nodes(cluster, candidates)
-        """By pod: the node that has all the other replicas of its workload."""
-        if self._met_preferences or self._sibling_nodes:
-            inputs = replace(inputs, pods=self._restrict_pods(inputs.pods))
-            candidates = [replace(candidate, pods=self._restrict_pods(candidate.pods)) for candidate in candidates]
-        self._inputs = inputs
+        self.restrictions = None if ignore_preferences else PodRestrictions(cluster, candidates)
+        if restrictions := self.restrictions:
+            inputs = replace(inputs, pods=restrictions.apply(inputs.pods))
+            candidates = [replace(candidate, pods=restrictions.apply(candidate.pods)) for candidate in candidates]
+        self.inputs = inputs
         self.candidates = candidates
 
         self._scheduling = start_scheduling(inputs, inputs.pods, PodMoveSimulator)
@@ -127,20 +110,8 @@ class ConsolidationSearch(ConsolidationStrategy):
 
         self.rejected_claims: set[ClaimName] = set()
         """The nodes that were tried alone and rejected. The caller may search again without them as candidates."""
-        self._objections: dict[ClaimName, str] = {}
-        """The latest objection to each node that was tried alone, for ``explain_unconsolidated``."""
-
-    def _restrict_pods(self, pods: Iterable[Pod]) -> tuple[Pod, ...]:
-        """Return the pods with their met preferences as requirements, and barred from their other replicas' node."""
-        restricted_pods = []
-        for pod in pods:
-            restricted = pod
-            if pod.key in self._met_preferences:
-                restricted = replace(restricted, **self._met_preferences[pod.key])
-            if pod.key in self._sibling_nodes:
-                restricted = bar_from_sibling_node(self._cluster, restricted, self._sibling_nodes[pod.key])
-            restricted_pods.append(restricted)
-        return tuple(restricted_pods)
+        self.objections: dict[ClaimName, str] = {}
+        """The latest objection to each node that was tried alone, for ``why_unconsolidated``."""
 
     # Choosing nodes
 
@@ -156,8 +127,22 @@ class ConsolidationSearch(ConsolidationStrategy):
             check_replacements_cheaper(self._cluster, total_price(to_remove), replacement.launches)
         return command
 
+    def command_without_restrictions(self) -> ConsolidationCommand | None:
+        """Return what could be consolidated if preferences and replicas did not matter. None if they block nothing."""
+        if not self.restrictions:
+            return None
+        search = ConsolidationSearch(
+            self._cluster,
+            self._original_inputs,
+            self._original_candidates,
+            self._budgets,
+            self._find_replacement,
+            ignore_preferences=True,
+        )
+        return search.find_command()
+
     @cached_property
-    def _drainable_claims(self) -> set[ClaimName]:
+    def drainable_claims(self) -> set[ClaimName]:
         """The NodeClaims of the nodes whose pods fit on other nodes. The first use runs ``simulate_drains``."""
         return {candidate.claim.name for candidate in self._drainable_nodes}
 
@@ -166,21 +151,21 @@ class ConsolidationSearch(ConsolidationStrategy):
 
         This is the fallback after the search for sets of nodes, in which one irreplaceable node can spoil a whole set.
         """
-        best_savings = {candidate: self._best_possible_saving(candidate) for candidate in self.candidates}
+        best_savings = {candidate: self.best_possible_saving(candidate) for candidate in self.candidates}
         promising = [node for node, saving in best_savings.items() if self._is_enough_saving(node, saving)]
         promising.sort(key=lambda node: (node.job_rank, -best_savings[node], node.disturbance))
         # The estimate does not cover splitting a node's pods between existing nodes and a smaller new one.
         shrinkable = [node for node, saving in best_savings.items() if saving <= 0 and self._might_shrink(node)]
         shrinkable.sort(key=lambda node: (self.utilization(node), node.disturbance))
 
-        for candidate in (promising + shrinkable)[:_MAX_SINGLE_NODE_TRIES]:
+        for candidate in (promising + shrinkable)[:MAX_SINGLE_NODE_TRIES]:
             outcome = self._plan_and_record_rejection(
-                (candidate,), launch=True, excluded_targets=self._inputs.excluded_nodes
+                (candidate,), launch=True, excluded_targets=self.inputs.excluded_nodes
             )
             if isinstance(outcome, Objection):
-                self._objections[candidate.claim.name] = outcome.message
+                self.objections[candidate.claim.name] = outcome.message
             elif objection := self.savings.objection((candidate,), outcome):
-                self._objections[candidate.claim.name] = objection
+                self.objections[candidate.claim.name] = objection
             else:
                 return (candidate,), outcome
         return None
@@ -193,12 +178,12 @@ class ConsolidationSearch(ConsolidationStrategy):
             return False
         return self._is_enough_saving(candidate, candidate.price - self.price_lower_bound(candidate))
 
-    def _best_possible_saving(self, candidate: Candidate) -> float:
+    def best_possible_saving(self, candidate: Candidate) -> float:
         """Return the most that removing this node could save, if its pods all go to existing nodes or to one new node.
 
         The result is zero or negative if there is no saving worth trying.
         """
-        if candidate.claim.name in self._drainable_claims:
+        if candidate.claim.name in self.drainable_claims:
             return candidate.price
         # The lower bound is much cheaper to compute than the price of a single node.
         if not self._is_enough_saving(candidate, candidate.price - self.price_lower_bound(candidate)):
@@ -288,7 +273,7 @@ class ConsolidationSearch(ConsolidationStrategy):
     def plan_replacement(
         self, to_remove: Sequence[Candidate], removed_later: Collection[str], *, launch: bool
     ) -> Replacement | None:
-        excluded_targets = self._inputs.excluded_nodes.union(removed_later)
+        excluded_targets = self.inputs.excluded_nodes.union(removed_later)
         outcome = self._plan_and_record_rejection(to_remove, launch=launch, excluded_targets=excluded_targets)
         return None if isinstance(outcome, Objection) else outcome
 
@@ -301,104 +286,5 @@ class ConsolidationSearch(ConsolidationStrategy):
             claim_name = to_remove[0].claim.name
             self.rejected_claims.add(claim_name)
             if outcome.credits_message is not None:
-                self._objections[claim_name] = outcome.credits_message
+                self.objections[claim_name] = outcome.credits_message
         return outcome
-
-    # Explaining why nodes are not consolidated
-
-    def explain_unconsolidated(self) -> Iterator[tuple[Candidate, DisruptionBlocker]]:
-        """Yield each candidate with the reason why it is not consolidated.
-
-        Call this after ``find_command`` returned None.
-        """
-        forgone_command = self._command_without_restrictions()
-        forgone_nodes = forgone_command[0] if forgone_command is not None else ()
-        forgone_names = {candidate.claim.name for candidate in forgone_nodes}
-
-        for candidate in self.candidates:
-            if forgone_command is not None and candidate.claim.name in forgone_names:
-                message = _restriction_message(candidate, forgone_command, self._first_barred_replica(forgone_nodes))
-            else:
-                message = (
-                    f"it costs ${candidate.price / 1e9:.4f}/h, "
-                    f"{self._describe_existing_nodes(candidate)} {self._describe_objection(candidate)}"
-                )
-            yield candidate, DisruptionBlocker(f"Node {candidate.node.name}", message, kind=BlockerKind.NO_SAVING)
-
-    def _command_without_restrictions(self) -> ConsolidationCommand | None:
-        """Return what could be consolidated if preferences and replicas did not matter. None if they block nothing."""
-        if not self._met_preferences and not self._sibling_nodes:
-            return None
-        search = ConsolidationSearch(
-            self._cluster,
-            self._original_inputs,
-            self._original_candidates,
-            self._budgets,
-            self._find_replacement,
-            ignore_preferences=True,
-        )
-        return search.find_command()
-
-    def _first_barred_replica(self, candidates: Sequence[Candidate]) -> PodKey | None:
-        """Return the key of a pod on these nodes that may not join its other replicas, or None."""
-        for candidate in candidates:
-            for pod in candidate.pods:
-                if pod.key in self._sibling_nodes:
-                    return pod.key
-        return None
-
-    def _describe_existing_nodes(self, candidate: Candidate) -> str:
-        """Return the part of the message that says whether the node's pods fit elsewhere. It ends in a conjunction."""
-        if candidate.claim.name in self._drainable_claims:
-            return "its pods would fit on other nodes, but"
-        other_nodes = "the nodes that accept pods now" if self._inputs.excluded_nodes else "the other nodes"
-        if replica := self._first_barred_replica([candidate]):
-            return f"{other_nodes} lack free capacity for its pods or run the other replicas of pod {replica}, and"
-        return f"{other_nodes} lack free capacity for its pods, and"
-
-    def _describe_objection(self, candidate: Candidate) -> str:
-        """Return the objection recorded for the node. If it was never tried, return what the estimates say.
-
-        The estimates repeat the filters of ``_try_single_nodes``, so a new filter there needs a message here.
-        """
-        if candidate.claim.name in self._objections:
-            return self._objections[candidate.claim.name]
-
-        if candidate.claim.name not in self._drainable_claims:
-            lower_bound = self.price_lower_bound(candidate)
-            if lower_bound == inf:
-                return "no new node could be launched for them at present"
-            max_saving = candidate.price - lower_bound
-            if max_saving <= candidate.price * MIN_SAVING_FRACTION:
-                return f"the cheapest nodes for its pods would cost ${lower_bound / 1e9:.4f}/h"
-            if not self.savings.has_enough_gain((candidate,), max_saving):
-                pods = pluralize(len(candidate.pods), "pod")
-                return f"at most ${max_saving / 1e9:.4f}/h could be saved, which is not worth moving {pods}"
-
-        saving = self._best_possible_saving(candidate)
-        if saving <= 0:
-            return "no cheaper nodes were found for them"
-        if objection := self.savings.amount_objection((candidate,), saving):
-            return objection
-        return (
-            f"saving ${saving / 1e9:.4f}/h was not tried, "
-            f"because the {_MAX_SINGLE_NODE_TRIES} most promising nodes could not be removed"
-        )
-
-
-def _restriction_message(candidate: Candidate, forgone_command: ConsolidationCommand, replica: PodKey | None) -> str:
-    """Return the message for a node that only the search's stricter rules keep, with the saving that is forgone.
-
-    ``replica`` is a pod that is kept apart from its other replicas. None means that preferences are the cause.
-    """
-    nodes, replacement = forgone_command
-    saved_dollars = hourly_saving(nodes, replacement) / 1e9
-    removed = "it" if len(nodes) == 1 else f"it and {pluralize(len(nodes) - 1, 'other node')}"
-    if replica:
-        purpose = f"so that the replicas of pod {replica} stay on two nodes"
-    else:
-        purpose = "so that pods' scheduling preferences are still met"
-    return (
-        f"it costs ${candidate.price / 1e9:.4f}/h and is kept {purpose}; "
-        f"without {removed}, ${saved_dollars:.4f}/h would be saved"
-    )
