@@ -61,11 +61,9 @@ def _is_exempt(cluster: ClusterState, node: Node, pod: Pod) -> bool:
     """Return whether evicting the pod would be pointless, or would lose work or data."""
     if pod.is_tied_to_node or pod.is_finished or must_finish(cluster.snapshot, pod):
         return True
-    if has_host_path_data(pod, cluster.disposable) or has_data_to_lose(cluster, pod):
+    if _eviction_would_lose_data(cluster, node, pod):
         return True
-    if why_eviction_is_unsafe(cluster, pod):
-        return True  # an eviction would run it twice on a shared volume
-    return any(volume.is_claimed_by(pod) for volume in cluster.local_volumes.get(node.name, ()))
+    return bool(why_eviction_is_unsafe(cluster, pod))  # an eviction would run it twice on a shared volume
 
 
 def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, node: Node) -> ReconcileResult:
@@ -121,31 +119,51 @@ def _terminating_pod_with_data(cluster: ClusterState, node: Node) -> Pod | None:
     """Return a terminating pod whose replacement would start elsewhere, without its data, if the node were cordoned."""
     for pod in cluster.pods_by_node.get(node.name, ()):
         is_terminating = pod.meta.deleted_at is not None and must_stop_before_termination(pod, cluster.snapshot.now)
-        if is_terminating and pod.restart_policy == "Always" and _has_data_unknown_to_scheduler(cluster, node, pod):
+        if is_terminating and pod.restart_policy == "Always" and _replacement_could_miss_data(cluster, node, pod):
             return pod
     return None
 
 
 def _pending_pod_with_data(cluster: ClusterState, node: Node) -> Pod | None:
     """Return a pending pod that has data on the node's disks, and would fit there without the cordon."""
-    volumes = cluster.local_volumes.get(node.name, ())
     running_owners = {pod.owner_uid for pod in cluster.pods_by_node.get(node.name, ()) if is_active(pod)}
     taints_if_uncordoned = [taint for taint in node.undisrupted_taints if taint.key != UNSCHEDULABLE.key]
     for pod in cluster.unbound_pods:
         if not is_active(pod) or pod.is_tied_to_node:
             continue
-        # If its workload still runs here, the pending pod is an additional replica, which has left no files here.
-        may_have_files = pod.owner_uid not in running_owners or bool(pinned_host(cluster, pod))
-        has_data = any(v.is_claimed_by(pod) or (may_have_files and v.is_directory_of(pod)) for v in volumes)
+        has_data = _has_left_data(cluster, node, pod, is_workload_running=pod.owner_uid in running_owners)
         if has_data and pod_fits_node(cluster, pod, node, taints_if_uncordoned):
             return pod
     return None
 
 
-def _has_data_unknown_to_scheduler(cluster: ClusterState, node: Node, pod: Pod) -> bool:
-    """Return whether the pod has data on the node's disks that does not bind its replacement to this node."""
+# Which data counts depends on whether the pod is running, terminating or pending.
+
+
+def _eviction_would_lose_data(cluster: ClusterState, node: Node, pod: Pod) -> bool:
+    """Return whether a running pod has data here: in a hostPath directory, memory, an emptyDir or a local volume."""
+    if has_host_path_data(pod, cluster.disposable) or has_data_to_lose(cluster, pod):
+        return True
+    return any(volume.is_claimed_by(pod) for volume in cluster.local_volumes.get(node.name, ()))
+
+
+def _replacement_could_miss_data(cluster: ClusterState, node: Node, pod: Pod) -> bool:
+    """Return whether a terminating pod has data on the node's disks that does not bind its replacement to this node.
+
+    Memory and emptyDirs do not count, because they end with the pod in any case. Nor does a volume with a ``pvc_key``:
+    its users can run nowhere else, so the replacement stays pending, and ``_has_left_data`` finds it.
+    """
     if has_host_path_data(pod, cluster.disposable):
         return True
-    # A volume has a `pvc_key` only if its users can run nowhere else.
+    return any(volume.is_claimed_by(pod) and not volume.pvc_key for volume in cluster.local_volumes.get(node.name, ()))
+
+
+def _has_left_data(cluster: ClusterState, node: Node, pod: Pod, *, is_workload_running: bool) -> bool:
+    """Return whether a pending pod has a local volume here, or a hostPath directory that is recorded for this node.
+
+    The pod has not run yet, so a hostPath in its spec does not show on which node the files are.
+    """
+    # If its workload still runs here, the pending pod is an additional replica, which has left no files here.
+    may_have_files = not is_workload_running or bool(pinned_host(cluster, pod))
     volumes = cluster.local_volumes.get(node.name, ())
-    return any(volume.is_claimed_by(pod) and not volume.pvc_key for volume in volumes)
+    return any(v.is_claimed_by(pod) or (may_have_files and v.is_directory_of(pod)) for v in volumes)
