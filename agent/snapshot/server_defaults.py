@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from agent import wire
 from agent.core.disruption_blockers.pdb_status import with_pdb_status
-from agent.core.scheduling.pod_classification import group_pods_by_pdb
+from agent.core.scheduling.eviction_rules import group_pods_by_pdb
 from agent.core.scheduling.requirements import normalized_labels
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim, Pod, PodDisruptionBudget, PriorityClass, Taint

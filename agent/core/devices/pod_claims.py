@@ -19,7 +19,8 @@ import msgspec
 
 from agent.core.devices.device_index import DeviceIndex
 from agent.core.devices.virtual_resources import pause_resource_for
-from agent.core.scheduling.pod_classification import find_pdbs_of, is_active
+from agent.core.scheduling.eviction_rules import find_pdbs_of
+from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.devices import DeviceAllocation, DeviceObjects, NodeSelectorTerms, ResourceClaimSpec

@@ -30,10 +30,10 @@ from agent.core.draining.workloads.replica_roles import is_serving_replica
 from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node
 from agent.core.provisioning.scheduler import schedule
 from agent.core.provisioning.static_pools import plan_missing_replicas, with_final_nodeclaim
+from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
-from agent.core.scheduling.pod_classification import needs_replacement_capacity
 from agent.core.state.cluster import ClusterState
-from agent.core.state.node_disruptions import Urgency, policy_of
+from agent.core.state.disruption_policies import Urgency, policy_of
 from agent.model.actions import Launch
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName, PodKey

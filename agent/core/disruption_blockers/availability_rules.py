@@ -19,15 +19,11 @@ from agent.core.draining.workloads.service_endpoints import is_reached_via_own_n
 from agent.core.draining.workloads.tied_pods import why_tied_together
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.lifecycle.volume_drivers import why_volumes_block_drain
+from agent.core.scheduling.eviction_rules import find_pdbs_of, find_violated_pdb, pods_counted_by_pdbs
 from agent.core.scheduling.node_fit import pod_fits_node
-from agent.core.scheduling.pod_classification import (
-    find_pdbs_of,
-    find_violated_pdb,
-    is_reschedulable,
-    pods_counted_by_pdbs,
-)
+from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.state.cluster import ClusterState
-from agent.core.state.node_disruptions import maintenance_at
+from agent.core.state.disruption_times import maintenance_at
 from agent.model.kubernetes import Pod
 
 

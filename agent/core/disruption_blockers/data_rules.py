@@ -31,7 +31,8 @@ from agent.core.draining.workloads.pod_storage import (
     mark_disposable_commands,
     sign_of_data,
 )
-from agent.core.scheduling.pod_classification import is_active, local_volumes_of, pdb_selects
+from agent.core.scheduling.eviction_rules import pdb_selects
+from agent.core.scheduling.pod_classification import is_active, local_volumes_of
 from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.state.local_volumes import describe_blocking_data

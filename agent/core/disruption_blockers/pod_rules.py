@@ -20,13 +20,9 @@ from agent.core.draining.delay_warnings import describe_unfinished_work, endless
 from agent.core.draining.eviction_order import STUCK_AFTER, must_stop_before_termination
 from agent.core.draining.workloads.downtime_causes import DowntimeCause, find_pdb_cause
 from agent.core.scheduling.do_not_disrupt import find_pod_protection
+from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction, protected_until
 from agent.core.scheduling.gangs import gang_name
-from agent.core.scheduling.pod_classification import (
-    is_active,
-    is_reschedulable,
-    pdbs_blocking_eviction,
-    protected_until,
-)
+from agent.core.scheduling.pod_classification import is_active, is_reschedulable
 from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model import names

@@ -8,13 +8,10 @@ which the PDB of a *node pod* protects: a pod that an operator or a storage driv
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.workloads import longhorn_replicas
-from agent.core.scheduling.pod_classification import (
-    pdbs_blocking_eviction,
-    pods_selected_by_pdb,
-)
+from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction, pods_selected_by_pdb
 from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState
-from agent.core.state.node_disruptions import policy_of
+from agent.core.state.disruption_policies import policy_of
 from agent.model.reasons import ReasonCode
 
 

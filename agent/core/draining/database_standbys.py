@@ -6,7 +6,8 @@ they all run until their instances are terminated, all their volumes have the wr
 """
 
 from agent.core.draining.workloads.workload_replicas import replicas_of
-from agent.core.scheduling.pod_classification import is_active, pdb_selects, pdbs_blocking_eviction
+from agent.core.scheduling.eviction_rules import pdb_selects, pdbs_blocking_eviction
+from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName

@@ -5,8 +5,9 @@ local data, the node's other pods would be stuck with it. This module evicts tho
 that their replacement pods get capacity as they would after any node failure.
 """
 
+from agent.core.scheduling.eviction_rules import protected_until
 from agent.core.scheduling.node_affinity import required_node_alternatives
-from agent.core.scheduling.pod_classification import is_reschedulable, local_volumes_of, protected_until
+from agent.core.scheduling.pod_classification import is_reschedulable, local_volumes_of
 from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState, object_ref

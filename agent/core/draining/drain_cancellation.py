@@ -15,12 +15,10 @@ from agent.core.draining.workloads import (
     workload_recovery,
     workload_replicas,
 )
-from agent.core.scheduling.pod_classification import (
-    find_violated_pdb,
-    is_active,
-)
+from agent.core.scheduling.eviction_rules import find_violated_pdb
+from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
-from agent.core.state.node_disruptions import Urgency
+from agent.core.state.disruption_policies import Urgency
 from agent.model.kubernetes import NodeClaim
 
 _SLOW_START_SHARE_OF_TIMEOUT = 0.9

@@ -17,7 +17,8 @@ from agent.core.draining.workloads.pod_storage import always_allows_hand_over, i
 from agent.core.draining.workloads.replica_roles import is_only_replica_wanted
 from agent.core.draining.workloads.service_endpoints import services_of
 from agent.core.draining.workloads.suggested_edits import SuggestedEdit, SuggestedFix
-from agent.core.scheduling.pod_classification import find_pdbs_of, is_expendable
+from agent.core.scheduling.eviction_rules import find_pdbs_of
+from agent.core.scheduling.pod_classification import is_expendable
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Pod, Workload

@@ -17,8 +17,8 @@ from agent.core.draining.deadlines import is_out_of_time
 from agent.core.draining.eviction_order import Drain, DrainBlocker, deletion_requested_at, wait_timeout
 from agent.core.draining.pod_destinations import PodPlacements
 from agent.core.memory_usage.full_nodes import free_bytes
+from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction
 from agent.core.scheduling.node_fit import node_allows_pod
-from agent.core.scheduling.pod_classification import pdbs_blocking_eviction
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, Pod

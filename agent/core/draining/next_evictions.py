@@ -17,13 +17,13 @@ from agent.core.draining.eviction_order import Drain
 from agent.core.draining.load_balancers import late_requests
 from agent.core.draining.workloads import replica_roles, tied_pods, workload_replicas
 from agent.core.lifecycle.volume_drivers import is_ebs_controller
-from agent.core.scheduling.pod_classification import (
-    is_active,
+from agent.core.scheduling.eviction_rules import (
     pdbs_blocking_eviction,
     pdbs_with_unseen_evictions,
     pods_selected_by_pdb,
     protected_until,
 )
+from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod
 

@@ -14,7 +14,8 @@ from typing import NamedTuple
 
 from agent.core.draining.eviction_order import Drain, DrainBlocker
 from agent.core.draining.load_balancers import late_requests
-from agent.core.scheduling.pod_classification import find_pdbs_of, find_violated_pdb, is_active, pods_counted_by_pdbs
+from agent.core.scheduling.eviction_rules import find_pdbs_of, find_violated_pdb, pods_counted_by_pdbs
+from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod, PodDisruptionBudget
 from agent.model.names import NodeName

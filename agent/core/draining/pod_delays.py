@@ -27,10 +27,10 @@ from agent.core.draining.single_replica_overlap import why_eviction_is_unsafe
 from agent.core.draining.workloads import longhorn_replicas
 from agent.core.draining.workloads.downtime_causes import belongs_to_operator
 from agent.core.scheduling.do_not_disrupt import find_pod_protection
-from agent.core.scheduling.pod_classification import pdbs_blocking_eviction, pods_selected_by_pdb, protected_until
+from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction, pods_selected_by_pdb, protected_until
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disposable_annotations import is_annotated_disposable
-from agent.core.state.node_disruptions import DELETED
+from agent.core.state.disruption_policies import DELETED
 from agent.model import names
 from agent.model.commands import annotate, delete_pod, mark_node_disposable
 from agent.model.kubernetes import Pod, PodDisruptionBudget

@@ -18,7 +18,7 @@ from agent.core.draining.deadlines import has_time_to_save_data
 from agent.core.draining.eviction_order import Drain
 from agent.core.draining.workloads.service_endpoints import takes_requests_at
 from agent.core.draining.workloads.workload_replicas import replicas_of
-from agent.core.scheduling.pod_classification import find_violated_pdb, pods_counted_by_pdbs
+from agent.core.scheduling.eviction_rules import find_violated_pdb, pods_counted_by_pdbs
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName

@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from agent.core.disruption_blockers.pdb_status import with_pdb_status
 from agent.core.draining.single_replica_hand_over import is_released
 from agent.core.draining.workloads.workload_replicas import topmost_owner
-from agent.core.scheduling.pod_classification import group_pods_by_pdb, is_active
+from agent.core.scheduling.eviction_rules import group_pods_by_pdb
+from agent.core.scheduling.pod_classification import is_active
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName
 from agent.model.plan import Snapshot

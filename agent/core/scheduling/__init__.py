@@ -14,6 +14,6 @@ node.
   prepare the pods, ``existing_nodes`` and ``node_list`` the nodes, and ``offerings`` what EC2 can launch.
 * Changes to pods before a run, in memory only: ``default_spread``, ``daemonset_affinity``, ``met_preferences`` and
   ``well_known_pods``.
-* Which pods need a node, and which may be evicted: ``pod_classification``, ``do_not_disrupt``, ``unrepeatable_work``
-  and ``gangs``.
+* Which pods need a node, and which may be evicted: ``pod_classification``, ``displaced_pods``, ``eviction_rules``,
+  ``do_not_disrupt``, ``unrepeatable_work`` and ``gangs``.
 """

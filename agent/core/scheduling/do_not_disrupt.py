@@ -4,7 +4,7 @@ Joinery honors Karpenter's annotations, such as ``karpenter.sh/do-not-disrupt``,
 ``safe-to-evict``. Their values are compared without regard to case.
 
 An annotation in the wrong place silently protects nothing, so this module also builds warnings for that.
-``do-not-disrupt`` with a duration as its value is handled by ``pod_classification.protected_until``.
+``do-not-disrupt`` with a duration as its value is handled by ``eviction_rules.protected_until``.
 """
 
 from collections.abc import Iterator, Mapping

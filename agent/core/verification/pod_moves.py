@@ -11,9 +11,10 @@ three mistakes, which this module checks for:
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 
+from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.offerings import is_offering_allowed
-from agent.core.scheduling.pod_classification import is_reschedulable, needs_replacement_capacity
+from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.scheduling.requirements import Requirements
 from agent.core.state.cluster import ClusterState
 from agent.core.verification.errors import PlanInvalid

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.core.scheduling.pod_classification import find_violated_pdb, pdb_allows_evicting, pdbs_blocking_eviction
+from agent.core.scheduling.eviction_rules import find_violated_pdb, pdb_allows_evicting, pdbs_blocking_eviction
 from agent.core.state.cluster import ClusterState
 from tests.build import pod, snapshot
 from tests.core.disruption.rules_disruption_helpers import guard

@@ -2,7 +2,7 @@
 
 import random
 
-from agent.core.scheduling.pod_classification import pdb_selects
+from agent.core.scheduling.eviction_rules import pdb_selects
 from agent.core.scheduling.selector_index import build_selector_index
 from agent.model.kubernetes import Meta, Pod, PodDisruptionBudget
 from agent.model.scheduling_constraints import Requirement

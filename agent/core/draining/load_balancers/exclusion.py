@@ -29,9 +29,7 @@ from agent.core.draining.workloads.service_endpoints import (
     has_node_ports,
     is_reached_via_own_node,
 )
-from agent.core.scheduling.pod_classification import (
-    needs_replacement_capacity,
-)
+from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.state.cluster import ClusterState, replacement_names_of
 from agent.model import names
 from agent.model.actions import Action, DisruptNode

@@ -13,11 +13,8 @@ from agent.core.draining.workloads.service_endpoints import (
     takes_requests_at,
 )
 from agent.core.draining.workloads.workload_replicas import replicas_of
-from agent.core.scheduling.pod_classification import (
-    is_active,
-    pdbs_blocking_eviction,
-    protected_until,
-)
+from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction, protected_until
+from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import NodeDisruption
 from agent.model.kubernetes import Pod

@@ -18,11 +18,11 @@ from agent.core.draining.suspended_drains import is_drain_suspended, suspend_dra
 from agent.core.draining.termination.conditions import deletion_reason, set_condition
 from agent.core.lifecycle.cordons import CordonRequest, CordonState, is_in_requested_state
 from agent.core.lifecycle.reconcile_results import ReconcileResult
+from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.scheduling.node_fit import pod_fits_node
-from agent.core.scheduling.pod_classification import needs_replacement_capacity
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.core.state.cordon_annotations import is_cordoned_by_other
-from agent.core.state.node_disruptions import parse_time_annotation
+from agent.core.state.disruption_times import parse_time_annotation
 from agent.model import names
 from agent.model.actions import (
     BeginTermination,

@@ -10,10 +10,8 @@ from datetime import datetime
 from agent.core.draining.eviction_order import wait_timeout
 from agent.core.draining.workloads.workload_recovery import last_change
 from agent.core.draining.workloads.workload_replicas import operator_timeout_at, replicas_of
-from agent.core.scheduling.pod_classification import (
-    is_active,
-    needs_replacement_capacity,
-)
+from agent.core.scheduling.displaced_pods import needs_replacement_capacity
+from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from agent.core.draining.workloads.suggested_edits import SuggestedEdit, SuggestedFix
 from agent.core.draining.workloads.workload_replicas import replicas_of
-from agent.core.scheduling.pod_classification import pdbs_blocking_eviction, pods_selected_by_pdb
+from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction, pods_selected_by_pdb
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Pod, PodDisruptionBudget

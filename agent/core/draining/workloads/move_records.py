@@ -17,9 +17,10 @@ from typing import Final
 from agent.core.draining.eviction_order import deletion_requested_at
 from agent.core.draining.workloads.workload_recovery import Period
 from agent.core.draining.workloads.workload_replicas import is_move_complete, replicas_of
-from agent.core.scheduling.pod_classification import is_active, needs_replacement_capacity, standbys_beside_primary
+from agent.core.scheduling.displaced_pods import needs_replacement_capacity, standbys_beside_primary
+from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
-from agent.core.state.node_disruptions import parse_time_annotation
+from agent.core.state.disruption_times import parse_time_annotation
 from agent.model import names
 from agent.model.kubernetes import Pod
 from agent.model.plan import ReplicasBeforeDrain
