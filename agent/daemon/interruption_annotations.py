@@ -7,7 +7,7 @@ from datetime import datetime
 
 from agent.aws.interruptions import InterruptionNotice
 from agent.core.disruption_blockers.override_deadlines import DRAIN_LEAD_TIME
-from agent.core.state.node_disruptions import maintenance_at, parse_time_annotation
+from agent.core.state.disruption_times import maintenance_at, parse_time_annotation
 from agent.model import names
 from agent.model.kubernetes import NodeClaim
 from agent.model.times import parse_time, rfc3339

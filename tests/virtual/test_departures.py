@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.core.state.node_disruptions import POLICIES_BY_REASON
+from agent.core.state.disruption_policies import POLICIES_BY_REASON
 from tests.virtual.departures import reasons
 from tests.virtual.departures.cases import covering
 from tests.virtual.departures.playing import play

@@ -22,7 +22,7 @@ from agent.core.disruption_blockers.unused_local_volumes import find_unused_pvcs
 from agent.core.draining.delay_warnings import may_never_finish
 from agent.core.scheduling.node_fit import free_capacity_of
 from agent.core.state.cluster import ClusterState
-from agent.core.state.node_disruptions import policy_of
+from agent.core.state.disruption_policies import policy_of
 from agent.model.kubernetes import Pod
 from agent.model.resources import Resources
 

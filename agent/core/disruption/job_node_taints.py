@@ -20,7 +20,7 @@ from agent.core.draining.workloads.pod_storage import has_persistent_pvc
 from agent.core.provisioning.dedicated_job_nodes import has_job_node_taint
 from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.state.cluster import ClusterState
-from agent.core.state.node_disruptions import policy_of
+from agent.core.state.disruption_policies import policy_of
 from agent.model.kubernetes import Pod
 from agent.model.names import INSTANCE_TYPE, ZONE, ClaimName
 

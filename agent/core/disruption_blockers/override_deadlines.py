@@ -12,7 +12,7 @@ from typing import Final
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import launches_resume_at
-from agent.core.state.node_disruptions import CLOSED, policy_of
+from agent.core.state.disruption_policies import CLOSED, policy_of
 from agent.model.reasons import ReasonCode
 
 DRAIN_LEAD_TIME: Final = timedelta(hours=1)

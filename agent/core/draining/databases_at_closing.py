@@ -16,7 +16,7 @@ from agent.core.draining.eviction_order import Drain, DrainBlocker
 from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import launches_resume_at
-from agent.core.state.node_disruptions import CLOSED
+from agent.core.state.disruption_policies import CLOSED
 from agent.model.kubernetes import NodePool, Pod
 from agent.model.names import PoolName
 

@@ -18,7 +18,7 @@ from agent.core.draining.eviction_order import EVICTED_WITHIN, Drain, shutdown_t
 from agent.core.draining.workloads.replica_roles import is_single_database
 from agent.core.draining.workloads.service_endpoints import services_of
 from agent.core.state.cluster import ClusterState
-from agent.core.state.node_disruptions import DELETED
+from agent.core.state.disruption_policies import DELETED
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName
 

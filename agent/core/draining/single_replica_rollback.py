@@ -31,8 +31,8 @@ from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState, nodes_by_name, object_ref
 from agent.core.state.cordon_annotations import CordonReason, cordon_reason_of, is_cordoned_by_other
+from agent.core.state.disruption_times import parse_time_annotation
 from agent.core.state.failing_pods import START_ERROR_TIMEOUT, has_start_error
-from agent.core.state.node_disruptions import parse_time_annotation
 from agent.model import names
 from agent.model.actions import Action, EvictPod, RelabelNode, StampClaim
 from agent.model.commands import annotate

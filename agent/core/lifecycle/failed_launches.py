@@ -18,7 +18,8 @@ from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
 from agent.core.state.cluster import ClusterState
-from agent.core.state.node_disruptions import POLICIES_BY_REASON, Urgency, read_disruption_reason
+from agent.core.state.disruption_policies import POLICIES_BY_REASON, Urgency
+from agent.core.state.node_disruptions import read_disruption_reason
 from agent.model import names
 from agent.model.kubernetes import NodeClaim
 

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from agent.core.state.cluster import ClusterState
-from agent.core.state.node_disruptions import policy_of
+from agent.core.state.disruption_policies import policy_of
 from agent.model import names
 from agent.model.kubernetes import Node, Pod, Toleration
 

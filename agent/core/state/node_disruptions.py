@@ -4,157 +4,40 @@ A removal can begin in many ways: Joinery disrupts the node, EC2 interrupts it, 
 Node or its NodePool. Each leaves different conditions and annotations. This module turns them into one value, a
 ``NodeDisruption``. Drains, budgets and reports read that value, and never the conditions and annotations themselves.
 
-Everything that depends on the reason is in one table, ``POLICIES_BY_REASON``.
+``disruption_policies`` says what follows from each reason, and ``disruption_times`` reads the individual times.
 
 A removal has two phases. First the NodeClaim has the condition DisruptionReason, and waits for its replacements. Then
 it is deleted, and the node is drained. A fixed worker, which is a node that Joinery did not launch, has no NodeClaim;
 `joinery replace` labels it instead.
 """
 
-from collections.abc import Callable, Iterable
-from datetime import UTC, datetime, timedelta
-from enum import Enum, IntEnum, auto
-from typing import Final, NamedTuple
+from collections.abc import Iterable
+from datetime import datetime, timedelta
+from enum import Enum, auto
+from typing import Final
 
 import msgspec
 
 from agent.core.state import node_health
 from agent.core.state.cordon_annotations import CordonReason, cordon_time_for
 from agent.core.state.cron_windows import launches_resume_at
+from agent.core.state.disruption_policies import DELETED, POOL_DELETED, REPLACED, DisruptionPolicy, policy_of
+from agent.core.state.disruption_times import (
+    drain_began_at,
+    earliest,
+    ec2_deadline_of,
+    grace_period_end_of,
+    parse_time_annotation,
+    repair_deadline_of,
+)
 from agent.model import names
 from agent.model.ec2 import Instance
-from agent.model.kubernetes import Meta, Node, NodeClaim, NodePool, Pod
+from agent.model.kubernetes import Node, NodeClaim, NodePool, Pod
 from agent.model.plan import Snapshot
-from agent.model.reasons import Reason, ReasonCode
+from agent.model.reasons import Reason
 
-DEFAULT_REPLACEMENT_TIMEOUT: Final = timedelta(hours=1)
-"""How long a disrupted node waits for its replacement to be initialized, by default."""
-DRIFT_REPLACEMENT_TIMEOUT: Final = timedelta(minutes=10)
-"""How long a drifted node waits for its replacement, as in Karpenter."""
 SPOT_NOTICE: Final = timedelta(seconds=150)
 """The length of a spot interruption notice: EC2's two minutes, plus a margin for clock skew."""
-STILL_BLOCKED_BY_DATA: Final = "data"
-"""The value of the annotation ``names.BLOCKED_BY_DATA_UNTIL`` until the time at which the block ended is known."""
-
-
-class Urgency(IntEnum):
-    """How urgent a reason for removal is. Each rule in ``blocking_rules`` blocks only up to some urgency."""
-
-    CONSOLIDATION = 0
-    """Consolidation, which only saves money. Nearly every rule blocks it."""
-    DRIFT = 1
-    """The node should be replaced or removed, as for drift. Rules that only restrain consolidation do not apply."""
-    EXPIRATION = 2
-    """The node's time is up, as for expiration. Its own do-not-disrupt annotation no longer protects it."""
-    REPAIR = 3
-    """The node is unhealthy. Its pods' do-not-disrupt annotations and ordinary PDBs no longer protect it."""
-    DATA_ONLY = 4
-    """Only the risk of losing data blocks the removal."""
-    FORCED = 5
-    """EC2 takes the instance away, so nothing blocks the removal."""
-
-
-def expires_at(claim: NodeClaim) -> datetime | None:
-    """Return when the node reaches its ``expireAfter``, or None if it never expires."""
-    if claim.meta.created_at is None or claim.expire_after_seconds is None:
-        return None
-    return claim.meta.created_at + timedelta(seconds=claim.expire_after_seconds)
-
-
-def _drifted_at(claim: NodeClaim) -> datetime | None:
-    return claim.changed_at("Drifted") if claim.is_true("Drifted") else None
-
-
-def maintenance_at(claim: NodeClaim) -> datetime | None:
-    """Return the start of the maintenance that EC2 last announced for the instance, or None. It may be in the past."""
-    return parse_time_annotation(claim.meta, names.MAINTENANCE)
-
-
-class DisruptionPolicy(NamedTuple):
-    """How Joinery treats a node that is removed for a certain reason."""
-
-    urgency: Urgency
-    budget_reason: str = ""
-    """The reason to look up in the NodePool's disruption budgets. Empty if budgets do not apply."""
-    may_leave_pods_pending: bool = False
-    """Whether the user has demanded the removal, so that pods are evicted even if no other node can take them."""
-    grace_period_start: Callable[[NodeClaim], datetime | None] | None = None
-    """Returns the time from which terminationGracePeriod counts. If None, it counts from the start of the drain."""
-    ec2_deadline: Callable[[NodeClaim], datetime | None] | None = None
-    """Returns the deadline that EC2 has set. None for reasons without one."""
-    replacement_timeout: timedelta = DEFAULT_REPLACEMENT_TIMEOUT
-    """After this long, a replacement that is not ready counts as failed."""
-    ignores_stuck_drains: bool = False
-    """Whether nodes whose drain is stuck are ignored when the budget for this reason is checked."""
-    warns_immediately: bool = False
-    """Whether a blocker that only the user can remove is reported immediately, instead of after days."""
-
-    @property
-    def is_consolidation(self) -> bool:
-        """Whether the reason is consolidation, to which terminationGracePeriod never applies."""
-        return self.urgency is Urgency.CONSOLIDATION
-
-    @property
-    def deadline_name(self) -> str:
-        """What messages call the deadline after which the node's pods no longer block its removal."""
-        return "terminationGracePeriod" if self.ec2_deadline is None else "EC2's deadline"
-
-
-CLOSED: Final = "Closed"
-"""The NodePool is in its closed hours, a schedule during which it runs no nodes."""
-DELETED: Final = "Deleted"
-"""A user has deleted the NodeClaim or the Node."""
-POOL_DELETED: Final = "PoolDeleted"
-"""The NodePool was deleted. A GitOps tool may have pruned it by mistake, so pods wait for capacity elsewhere."""
-REPLACED: Final = "Replaced"
-"""`joinery replace` drains a fixed worker."""
-INTERRUPTED: Final = "Interrupted"
-"""EC2 has given notice that it takes the instance away."""
-STOPPED: Final = "Stopped"
-"""The instance is stopped, or fails EC2's status checks."""
-
-POLICIES_BY_REASON: Final[dict[ReasonCode, DisruptionPolicy]] = {
-    "Empty": DisruptionPolicy(Urgency.CONSOLIDATION, budget_reason="Empty", ignores_stuck_drains=True),
-    "Underutilized": DisruptionPolicy(Urgency.CONSOLIDATION, budget_reason="Underutilized"),
-    "Drifted": DisruptionPolicy(
-        Urgency.DRIFT,
-        budget_reason="Drifted",
-        grace_period_start=_drifted_at,
-        replacement_timeout=DRIFT_REPLACEMENT_TIMEOUT,
-    ),
-    "Maintenance": DisruptionPolicy(
-        Urgency.DRIFT, budget_reason="Drifted", ec2_deadline=maintenance_at, warns_immediately=True
-    ),
-    # EC2 has sent a rebalance recommendation for a spot instance.
-    "Rebalance": DisruptionPolicy(Urgency.DRIFT),
-    CLOSED: DisruptionPolicy(
-        Urgency.DRIFT, budget_reason=CLOSED, may_leave_pods_pending=True, ignores_stuck_drains=True
-    ),
-    "Expired": DisruptionPolicy(Urgency.EXPIRATION, grace_period_start=expires_at),
-    # A static NodePool has more nodes than its replicas.
-    "Static": DisruptionPolicy(
-        Urgency.EXPIRATION, budget_reason="Static", may_leave_pods_pending=True, warns_immediately=True
-    ),
-    # The node was launched for pods that must start together, and their other nodes could not be launched.
-    "GangIncomplete": DisruptionPolicy(Urgency.EXPIRATION, may_leave_pods_pending=True),
-    node_health.UNHEALTHY: DisruptionPolicy(
-        Urgency.REPAIR, budget_reason=node_health.UNHEALTHY, ignores_stuck_drains=True
-    ),
-    STOPPED: DisruptionPolicy(Urgency.DATA_ONLY),
-    REPLACED: DisruptionPolicy(Urgency.DATA_ONLY),
-    POOL_DELETED: DisruptionPolicy(Urgency.DATA_ONLY),
-    INTERRUPTED: DisruptionPolicy(Urgency.FORCED),
-    DELETED: DisruptionPolicy(Urgency.DATA_ONLY, may_leave_pods_pending=True),
-}
-"""The policy for each reason code. The codes are stored in NodeClaims' conditions, so do not rename them.
-
-Every reason needs a row. One without is treated like ``DELETED``, which only data blocks and no budget limits.
-"""
-
-
-def policy_of(reason: ReasonCode) -> DisruptionPolicy:
-    """Return the policy for a reason. An unknown one, which another release may have stored, counts as a deletion."""
-    return POLICIES_BY_REASON.get(reason, POLICIES_BY_REASON[DELETED])
 
 
 class _DrainMode(Enum):
@@ -243,7 +126,7 @@ class NodeDisruption(msgspec.Struct, frozen=True):
         else:
             mode = _DrainMode.ORDINARY
 
-        ec2_deadline = _ec2_deadline(claim, snapshot.now)
+        ec2_deadline = ec2_deadline_of(claim, snapshot.now)
 
         # A test node's taint does not keep off a pod that tolerates every taint, so its pods have to be checked.
         is_unused_test_node = claim.is_test_node and not _runs_user_pod(claim, pods)
@@ -360,26 +243,6 @@ def _runs_user_pod(claim: NodeClaim, pods: Iterable[Pod]) -> bool:
 # Times and deadlines
 
 
-def drain_began_at(claim: NodeClaim) -> datetime | None:
-    """Return when the node's drain began, or None if its NodeClaim is not deleted.
-
-    That is the time of the deletion. But if data blocked the drain at first, it is the time at which that ended.
-    ``names.BLOCKED_BY_DATA_UNTIL`` is missing if data never did, is ``STILL_BLOCKED_BY_DATA`` while it does, and then
-    holds that time.
-    """
-    if claim.meta.deleted_at is None:
-        return None
-    if is_annotated_blocked_by_data(claim):
-        return claim.meta.deleted_at
-    unblocked_at = parse_time_annotation(claim.meta, names.BLOCKED_BY_DATA_UNTIL)
-    return unblocked_at or claim.meta.deleted_at
-
-
-def is_annotated_blocked_by_data(claim: NodeClaim) -> bool:
-    """Return whether an earlier cycle has recorded that data blocks the drain, and none has recorded the end of it."""
-    return claim.meta.annotations.get(names.BLOCKED_BY_DATA_UNTIL) == STILL_BLOCKED_BY_DATA
-
-
 def _cordoned_at(claim: NodeClaim) -> datetime | None:
     """Return the time of the Drained condition, which dates the cordon, or None if it is missing or False.
 
@@ -413,7 +276,7 @@ def _drain_deadline(
         own_deadline = termination_deadline_of(claim, grace_restarted_at=node.meta.deleted_at)
     else:
         own_deadline = termination_deadline_of(claim)
-    return _earliest(ec2_deadline, _repair_deadline(snapshot, claim, node), own_deadline)
+    return earliest(ec2_deadline, repair_deadline_of(snapshot, claim, node), own_deadline)
 
 
 def termination_deadline_of(claim: NodeClaim, *, grace_restarted_at: datetime | None = None) -> datetime | None:
@@ -431,53 +294,7 @@ def termination_deadline_of(claim: NodeClaim, *, grace_restarted_at: datetime | 
     if annotated_deadline is not None:
         return annotated_deadline
 
-    grace_end = _grace_period_end(claim)
+    grace_end = grace_period_end_of(claim)
     if grace_end is None or grace_restarted_at is None or claim.termination_grace_seconds is None:
         return grace_end
     return max(grace_end, grace_restarted_at + timedelta(seconds=claim.termination_grace_seconds))
-
-
-def _grace_period_end(claim: NodeClaim) -> datetime | None:
-    """Return the start of the drain plus terminationGracePeriod, which a repair caps. None if either is missing."""
-    grace_seconds = claim.termination_grace_seconds
-    if node_health.is_under_repair(claim):
-        limit_seconds = node_health.DEFAULT_REPAIR_POLICY.drain_timeout.seconds
-        grace_seconds = limit_seconds if grace_seconds is None else min(grace_seconds, limit_seconds)
-    began_at = drain_began_at(claim)
-    if began_at is None or grace_seconds is None:
-        return None
-    return began_at + timedelta(seconds=grace_seconds)
-
-
-def _ec2_deadline(claim: NodeClaim, now: datetime) -> datetime | None:
-    """Return when EC2 takes the instance down, for maintenance or an interruption, or None if it has not said so."""
-    maintenance = maintenance_at(claim)
-    if maintenance is not None and maintenance < (claim.meta.deleted_at or now):
-        maintenance = None  # it began before the drain did, so it is over
-    if claim.interruption is None:
-        return maintenance
-    # On an interrupted NodeClaim, this annotation is the end of EC2's notice.
-    return _earliest(maintenance, parse_time_annotation(claim.meta, names.TERMINATION_TIMESTAMP))
-
-
-def _repair_deadline(snapshot: Snapshot, claim: NodeClaim, node: Node | None) -> datetime | None:
-    """Return the deadline for the drain of a node that is due for repair, whatever the drain's reason, else None."""
-    began_at = drain_began_at(claim)
-    if node is None or began_at is None or node_health.has_do_not_repair(claim, node):
-        return None
-    problems = node_health.conditions_due_for_repair(node, snapshot.settings, snapshot.now)
-    deadlines = [max(problem.due_at, began_at) + problem.policy.drain_timeout for problem in problems]
-    return min(deadlines, default=None)
-
-
-def _earliest(*times: datetime | None) -> datetime | None:
-    return min((time for time in times if time is not None), default=None)
-
-
-def parse_time_annotation(meta: Meta, annotation: str) -> datetime | None:
-    """Return the time in an annotation, or None if that is missing or invalid. A time without a zone is in UTC."""
-    try:
-        time = datetime.fromisoformat(meta.annotations.get(annotation, ""))
-    except ValueError:
-        return None
-    return time if time.tzinfo is not None else time.replace(tzinfo=UTC)

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from agent.core.disruption.effects_on_pods import WorkloadName, workload_name
 from agent.core.scheduling.pod_classification import is_active
-from agent.core.state import node_disruptions
+from agent.core.state import disruption_policies
 from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.model import actions as a
 from agent.model import names, pod_changes
@@ -263,7 +263,7 @@ def _pods_to_track(
     draining_nodes: set[str | None] = set()
     for disruption, node in cluster.disruptions():
         reason = disruption.reason
-        if reason.code == node_disruptions.DELETED and disruption.claim is not None:
+        if reason.code == disruption_policies.DELETED and disruption.claim is not None:
             reason = deletion_reasons.get(disruption.claim.name, reason)
         reasons_by_node[node.name] = reason
         # A node whose drain is paused, or blocked by its data, is uncordoned. Its pods end for their owners' reasons.

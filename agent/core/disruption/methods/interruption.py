@@ -17,7 +17,8 @@ from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.override_deadlines import time_to_drain
 from agent.core.state.cluster import ClusterState
-from agent.core.state.node_disruptions import INTERRUPTED, maintenance_at
+from agent.core.state.disruption_policies import INTERRUPTED
+from agent.core.state.disruption_times import maintenance_at
 from agent.model import names
 
 

@@ -18,7 +18,7 @@ from agent.core.lifecycle.nodeclaims import MISSED_LISTINGS_UNTIL_GONE, lost_tag
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.state.cluster import ClusterState
 from agent.core.state.data_records import recorded_data
-from agent.core.state.node_disruptions import POOL_DELETED
+from agent.core.state.disruption_policies import POOL_DELETED
 from agent.model import names
 from agent.model.ec2 import Instance
 from agent.model.kubernetes import Node, NodeClaim

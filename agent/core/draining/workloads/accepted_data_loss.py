@@ -7,7 +7,7 @@ Together, the deletion and the annotation override every protection of the node'
 
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disposable_annotations import is_annotated_disposable
-from agent.core.state.node_disruptions import DELETED
+from agent.core.state.disruption_policies import DELETED
 from agent.model.kubernetes import Node, NodeClaim
 
 
