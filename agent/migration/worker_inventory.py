@@ -43,10 +43,10 @@ class FixedWorker(msgspec.Struct, frozen=True):
     """A worker that Joinery did not launch, as Kubernetes and AWS describe it."""
 
     worker: ExistingWorker
-    """A summary of the Node and its instance. ``worker.node`` is the Node's name."""
+    """A summary of the Node and its instance."""
     node: Manifest
     instance: Description
-    """EC2's description. If AWS was not asked, it is a stub, which ``worker_import`` knows by the missing ImageId."""
+    """EC2's description. If AWS was not asked, it is a stub: see ``is_described_by_ec2``."""
     image: Description | None
     """None if its image no longer exists, or was not read."""
     disks: dict[str, Description]
@@ -58,6 +58,16 @@ class FixedWorker(msgspec.Struct, frozen=True):
     """A description of a pod's ReadWriteOnce volume, which would follow the pod to another node; empty if none."""
     pods: Sequence[Pod] = ()
     """Its pods that would need another node if it were removed."""
+
+    @property
+    def name(self) -> str:
+        """The name of its Node."""
+        return self.worker.node
+
+    @property
+    def is_described_by_ec2(self) -> bool:
+        """False in a preview without AWS, where ``instance`` has little more than a type and an architecture."""
+        return "ImageId" in self.instance
 
 
 class WorkerInventory(msgspec.Struct, frozen=True):
