@@ -14,7 +14,7 @@ from agent.core.provisioning.instance_type_mismatches import explain_no_types
 from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.node_templates import build_node_template, why_unready
 from agent.core.provisioning.nodeclaims import LaunchFactory
-from agent.core.provisioning.provisioner import build_scheduling_input
+from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.daemonsets import build_daemonset_pods
 from agent.core.scheduling.requirements import Requirements
 from agent.core.state.cluster import ClusterState

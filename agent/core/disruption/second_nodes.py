@@ -21,8 +21,9 @@ from agent.core.disruption_blockers.colocated_replicas import ColocatedReplicas,
 from agent.core.draining.untainted_full_workers import is_candidate_node
 from agent.core.lifecycle.pod_network_readiness import nodes_with_broken_network
 from agent.core.memory_usage.full_nodes import find_full_nodes
-from agent.core.provisioning.provisioner import build_scheduling_input, may_launch
+from agent.core.provisioning.provisioner import may_launch
 from agent.core.provisioning.scheduler import schedule
+from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.node_fit import free_capacity_of
 from agent.core.scheduling.pod_classification import is_active, pods_launched_for

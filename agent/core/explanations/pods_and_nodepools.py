@@ -21,8 +21,8 @@ from agent.core.lifecycle.scheduler_disagreements import scheduler_objections
 from agent.core.memory_usage.effective_requests import describe_effective_request, with_used_memory
 from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.node_templates import group_pools_by_weight, why_unusable
-from agent.core.provisioning.provisioner import build_scheduling_input
 from agent.core.provisioning.scheduler import schedule
+from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.pod_classification import find_preemptors, is_pending
 from agent.core.state.cluster import ClusterState, StateNode

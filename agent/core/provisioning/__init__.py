@@ -1,6 +1,6 @@
 """Decides which nodes to launch for the pods that need one.
 
-Start with ``provisioner``, which collects those pods and builds the scheduler's input. It calls
+Start with ``provisioner``, which collects those pods and has ``scheduler_input`` prepare them. It calls
 ``all_or_nothing_gangs``, which calls ``pod_priority``, which calls ``scheduler``. The other modules serve these four:
 
 * One run of the scheduler: ``scheduling_run`` sets it up, and ``run_result`` builds its result.
@@ -11,8 +11,8 @@ Start with ``provisioner``, which collects those pods and builds the scheduler's
 * Pods for which further nodes would not help: ``runaway_launches``, ``failing_workloads`` and ``gang_backoffs``.
 * What a NodePool can launch: ``instance_types``, ``node_overlays``, ``node_templates`` and ``nodepool_fit``.
 * Where pods go, and on which instance types: ``node_or_zone_choice``, ``topology_domains`` and ``bin_packing``.
-* How much may be launched: ``limits``, ``limit_inputs``, ``limit_usage``, ``fair_shares``, ``capacity_reservations``
-  and ``placement_groups``.
+* How much may be launched: ``limits``, ``limit_admission``, ``limit_inputs``, ``limit_usage``, ``fair_shares``,
+  ``capacity_reservations`` and ``placement_groups``.
 * The results: ``nodeclaims`` drafts the NodeClaims. ``unschedulable_reasons``, ``instance_type_mismatches``,
   ``limit_reasons`` and ``topology_unschedulable_reasons`` explain why a pod gets no node.
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from agent.core.lifecycle import image_bakes
 from agent.core.provisioning.limits import LimitTracker
-from agent.core.provisioning.provisioner import build_scheduling_input
+from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import Action
@@ -41,7 +41,7 @@ class BakingCycle:
         """The bakes whose end is not stored yet. Their builders are kept, so that a failure's reason is not lost."""
 
         self.actions: list[Action] = []
-        """Also an input: ``baking_launches`` launches nothing after certain actions, so the order of steps matters."""
+        """Also an input: ``baking_launches`` launches nothing once this has a launch."""
         self.wake_times: list[datetime] = []
         """The times at which the decisions would change even if nothing else happened."""
 

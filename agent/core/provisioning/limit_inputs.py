@@ -1,6 +1,6 @@
 """Finds what counts against the limits besides the NodeClaims: recent launches, and instances without a NodeClaim.
 
-``provisioner`` puts both into the scheduler's input, where ``limits`` reads them.
+``scheduler_input`` puts both into the scheduler's input, where ``limits`` reads them.
 """
 
 from collections.abc import Iterator

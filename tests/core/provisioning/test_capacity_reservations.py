@@ -9,8 +9,8 @@ import pytest
 from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.core.decide import decide
 from agent.core.provisioning.instance_types import MarketData, build_instance_types
-from agent.core.provisioning.provisioner import build_scheduling_input
 from agent.core.provisioning.scheduler import schedule
+from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
 from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid, verify

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from agent.core.decide import decide
 from agent.core.provisioning.pod_priority import LIMIT_REASON_CODES, MAX_PRIORITY_TIERS, schedule_by_priority
-from agent.core.provisioning.provisioner import build_scheduling_input
 from agent.core.provisioning.scheduler import schedule
+from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.state.cluster import ClusterState
 from agent.model import names

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.provisioning.provisioner import build_scheduling_input
 from agent.core.provisioning.scheduler import schedule
+from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import InitializeNode
 from agent.model.kubernetes import Taint

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.core.explanations.nodes import explain_node
-from agent.core.provisioning.provisioner import build_scheduling_input
 from agent.core.provisioning.scheduler import schedule
+from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.gangs import pending_gangs
 from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid
