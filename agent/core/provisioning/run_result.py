@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from agent.core.provisioning.bin_packing.lower_bound import price_lower_bound
 from agent.core.provisioning.bin_packing.offering_index import OfferingMask, union
 from agent.core.provisioning.bin_packing.problem import PodDemand
+from agent.core.provisioning.limit_admission import add_fallbacks, zone_requirements
 from agent.core.provisioning.nodeclaims import LaunchFactory, with_pods
 from agent.core.provisioning.scheduling_run import SchedulingRun
 from agent.core.provisioning.topology_unschedulable_reasons import explain_topology_failure
@@ -36,7 +37,7 @@ def build_result(run: SchedulingRun, known_failures: Mapping[PodKey, Reason]) ->
     # The explanations come first, so that none of them blames a limit that only the fallbacks have used up.
     explained_failures = list(_explain_waiting_pods(run)) if inputs.may_launch else []
     for planned in run.planned_nodes:
-        run.limits.add_fallbacks(planned.offerings, planned.allowed_launch)
+        add_fallbacks(run.limits, planned.offerings, planned.allowed_launch)
     launches, placements, stuck_pods = _launches_and_placements(run)
 
     reason_by_pod = dict(known_failures)
@@ -117,7 +118,7 @@ def _build_launches(run: SchedulingRun, stuck_pods: Collection[PodKey]) -> list[
             continue
 
         if allowed_launch.placement_group_zone:
-            requirements &= run.limits.zone_requirements(allowed_launch)
+            requirements &= zone_requirements(run.limits, allowed_launch)
         launch_id = len(launches)
         requests = Resources.total(group_requests)
         launches.append(

@@ -15,6 +15,7 @@ import msgspec
 from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, OfferingMask, union
 from agent.core.provisioning.bin_packing.problem import NewNode
 from agent.core.provisioning.instance_type_mismatches import explain_no_types
+from agent.core.provisioning.limit_admission import add_fallbacks, admit_nodes
 from agent.core.provisioning.limit_usage import NODE_COUNT_LIMIT
 from agent.core.provisioning.limits import AllowedLaunch, LimitTracker
 from agent.core.provisioning.node_templates import build_node_template, why_unready
@@ -164,13 +165,13 @@ def _choose_offerings(
         # Replicas near volumes are only tried before any other is admitted, so that no volume gets two.
         if not allowed_launches:
             nodes_near_volumes = [_empty_node(mask & preferred) for mask in volume_masks if mask & preferred]
-            allowed_launches += usage.admit_nodes(offerings, nodes_near_volumes[:desired_count])
+            allowed_launches += admit_nodes(usage, offerings, nodes_near_volumes[:desired_count])
         remaining_count = desired_count - len(allowed_launches)
-        allowed_launches += usage.admit_nodes(offerings, [_empty_node(preferred)] * remaining_count)
+        allowed_launches += admit_nodes(usage, offerings, [_empty_node(preferred)] * remaining_count)
 
     # Fallback types come last, because they may use only what all these nodes leave of the limits.
     for allowed_launch in allowed_launches:
-        usage.add_fallbacks(offerings, allowed_launch)
+        add_fallbacks(usage, offerings, allowed_launch)
     return allowed_launches
 
 

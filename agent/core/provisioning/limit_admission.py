@@ -1,0 +1,228 @@
+"""Decides which of the packed nodes the limits allow, and which fallback offerings each of their launches may list.
+
+A launch counts against the limits as the largest and most expensive offering that it lists (see ``limits``). Fallback
+offerings must not use up a limit that another pod needs, however. So there are two passes:
+
+1. ``admit_nodes`` counts each launch as its cheapest offering, plus the fallbacks that its pool's minValues require.
+2. Once all pods have been considered, ``add_fallbacks`` adds further offerings from what is left of the limits.
+
+For example, a pool has 10 CPUs left, and two nodes of 4 CPUs are planned. Both are allowed. Neither may fall back to a
+type with 8 CPUs, because the total could then be 12.
+
+A *mask* is a set of offerings, as the bits of an int, in which lower bits are cheaper. A pool is in *protected mode*
+after its nodes failed to join, and then launches only one trial node at a time.
+"""
+
+from bisect import bisect_left
+from collections.abc import Iterable
+
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, iter_bits, lowest_bit
+from agent.core.provisioning.bin_packing.problem import NewNode
+from agent.core.provisioning.limit_usage import amount_of_type, amounts_of_type
+from agent.core.provisioning.limits import AllowedLaunch, LimitTracker
+from agent.core.scheduling.requirements import Requirements, normalize_label_key
+from agent.model import names
+from agent.model.kubernetes import NodePool
+from agent.model.names import PoolName
+from agent.model.reasons import Reason
+from agent.model.scheduling_constraints import Requirement
+
+# The first pass: counting launches
+
+
+def admit_nodes(tracker: LimitTracker, offerings: OfferingIndex, nodes: Iterable[NewNode]) -> list[AllowedLaunch]:
+    """Count as many of the nodes against the limits as they allow, and return a launch for each of those.
+
+    The launches have only the fallback offerings that minValues require, until ``add_fallbacks`` is called. If a
+    node is rejected by a limit, the reason is stored in ``tracker.rejection_by_pool``.
+    """
+    launches = []
+    blocked_pools: set[PoolName] = set()
+    for node in tracker.reservations.sort_for_launch(offerings, nodes):
+        allowed_by_reservations = tracker.reservations.usable_mask(offerings, node)
+        if not allowed_by_reservations:
+            continue
+        allowed_by_groups = allowed_by_reservations & ~tracker.placement_groups.blocked_mask(offerings)
+        if not allowed_by_groups:
+            _record_placement_group_rejection(tracker, offerings, allowed_by_reservations)
+            continue
+        mask = offerings.narrow_to_one_launch(allowed_by_groups)
+        if not mask:
+            continue
+        pool = _pool_of_cheapest(offerings, mask)
+        # After a rejection, the pool's other nodes are skipped. Their pods are packed again on what is allowed.
+        if pool in blocked_pools:
+            continue
+        if (reason := tracker.why_forbidden(offerings, pool, mask)) is not None:
+            tracker.rejection_by_pool[pool] = reason
+            blocked_pools.add(pool)
+            continue
+
+        launch = _cheapest_launch(tracker, offerings, node, pool, mask)
+        launches.append(launch)
+        tracker.count_launch(launch)
+        if pool in tracker.inputs.protected_pools:
+            tracker.pools_with_trial.add(pool)
+    return _enforce_min_values(tracker, offerings, launches)
+
+
+def _record_placement_group_rejection(
+    tracker: LimitTracker, offerings: OfferingIndex, blocked_mask: OfferingMask
+) -> None:
+    """Store why placement groups rule these offerings out, for the pool of the cheapest one."""
+    pool = _pool_of_cheapest(offerings, blocked_mask)
+    reason = tracker.placement_groups.why_blocked(pool, offerings, blocked_mask & offerings.mask_of_pool(pool))
+    if reason is not None:
+        tracker.rejection_by_pool[pool] = reason
+
+
+def _cheapest_launch(
+    tracker: LimitTracker, offerings: OfferingIndex, node: NewNode, pool: PoolName, mask: OfferingMask
+) -> AllowedLaunch:
+    """Return a launch of only the cheapest offering in ``mask`` that the pool's limits allow. One must exist."""
+    bit = tracker.cheapest_within_limits(offerings, pool, mask)
+    assert bit is not None
+    entry = offerings.by_price[bit]
+    return AllowedLaunch(
+        node=node,
+        pool=pool,
+        mask=1 << bit,
+        counted_amounts=amounts_of_type(entry.type, tracker.pools[pool].limits),
+        counted_price=entry.price,
+        reservation_id=entry.offering.reservation,
+        placement_group_zone=entry.offering.zone if pool in tracker.placement_groups.group_by_pool else "",
+    )
+
+
+def _enforce_min_values(
+    tracker: LimitTracker, offerings: OfferingIndex, launches: list[AllowedLaunch]
+) -> list[AllowedLaunch]:
+    """Give each launch the fallbacks that its pool's minValues require, and return the launches that have them.
+
+    If the limits do not allow that, launches are canceled, the last one first. Each cancellation frees part of the
+    limits, so that the earlier launches can get more fallbacks.
+    """
+    lacking = [launch for launch in launches if _why_below_min_values(tracker, offerings, launch) is not None]
+    while lacking:
+        _add_fallbacks_for_min_values(tracker, offerings, lacking[0])
+        reason = _why_below_min_values(tracker, offerings, lacking[0])
+        if reason is None:
+            lacking.pop(0)
+            continue
+        # Cancel the last launch, not the one that failed. That one is tried again with what has become free.
+        canceled = lacking.pop()
+        tracker.rejection_by_pool[canceled.pool] = reason
+        tracker.cancel_launch(canceled)
+        launches = [launch for launch in launches if launch is not canceled]
+    return launches
+
+
+def _add_fallbacks_for_min_values(tracker: LimitTracker, offerings: OfferingIndex, launch: AllowedLaunch) -> None:
+    """Add the cheapest fallback offerings that meet the pool's minValues, as far as the limits allow."""
+    pool = tracker.pools[launch.pool]
+    all_fallbacks = _possible_fallbacks(tracker, offerings, launch)
+
+    def fallbacks_through(last_bit: int) -> OfferingMask:
+        return all_fallbacks & ((2 << last_bit) - 1)  # bits 0 to last_bit
+
+    def is_enough(last_bit: int) -> bool:
+        return find_unmet_min_values(offerings, pool, fallbacks_through(last_bit)) is None
+
+    # A binary search for the fewest fallbacks that are enough. If the limits reject some of those, all are tried.
+    last_needed_bit = bisect_left(range(all_fallbacks.bit_length()), True, key=is_enough)
+    for mask in (fallbacks_through(last_needed_bit), all_fallbacks):
+        if find_unmet_min_values(offerings, pool, launch.mask) is not None:
+            _add_offerings(tracker, offerings, launch, mask, may_grow=True)
+
+
+# The second pass: adding fallbacks
+
+
+def add_fallbacks(tracker: LimitTracker, offerings: OfferingIndex, launch: AllowedLaunch) -> None:
+    """Add fallback offerings to the launch, cheapest first, as far as its pool's limits and maxPricePerHour allow.
+
+    With ``inputs.restricts_fallbacks``, only those are added that use no more of any limit than the launch already
+    does. Call this only after the last ``admit_nodes``, since the fallbacks use up the limits.
+    """
+    fallbacks = _possible_fallbacks(tracker, offerings, launch)
+    _add_offerings(tracker, offerings, launch, fallbacks, may_grow=not tracker.inputs.restricts_fallbacks)
+
+
+def zone_requirements(tracker: LimitTracker, launch: AllowedLaunch) -> Requirements:
+    """Return requirements that pin the launch to the zone in which its placement group counts it.
+
+    They are empty if no placement group counts the launch, or if the pool's minValues ask for several zones.
+    """
+    pool_zones = Requirements.of(tracker.pools[launch.pool].requirements).get(names.ZONE)
+    allows_single_zone = (pool_zones.min_values or 1) == 1
+    is_pinned = launch.placement_group_zone and allows_single_zone
+    return Requirements.from_labels({names.ZONE: launch.placement_group_zone} if is_pinned else {})
+
+
+def _possible_fallbacks(tracker: LimitTracker, offerings: OfferingIndex, launch: AllowedLaunch) -> OfferingMask:
+    """Return the offerings that the launch could list if there were no limits."""
+    planned_bit = lowest_bit(launch.mask)
+    mask = launch.node.mask & offerings.mask_of_template(offerings.by_price[planned_bit].template_index)
+    if launch.placement_group_zone:
+        mask &= offerings.mask_matching(zone_requirements(tracker, launch))
+    mask = tracker.reservations.narrow_fallbacks(offerings, planned_bit, mask)
+    mask = offerings.narrow_to_one_launch(mask) if mask else launch.mask
+    _, listable_mask = offerings.cheapest_types(mask)
+    return listable_mask
+
+
+def _add_offerings(
+    tracker: LimitTracker, offerings: OfferingIndex, launch: AllowedLaunch, mask: OfferingMask, *, may_grow: bool
+) -> None:
+    """Add the offerings in ``mask`` to the launch, cheapest first, as far as the limits allow."""
+    limits = tracker.pools[launch.pool].limits
+
+    # Try all offerings at once, which succeeds unless a limit is near.
+    instance_types, _ = offerings.cheapest_types(mask)
+    largest_amounts: dict[str, int] = {}
+    for name in limits:
+        largest_amounts[name] = max(amount_of_type(instance_type, name) for instance_type in instance_types)
+    highest_price = offerings.by_price[mask.bit_length() - 1].price  # the highest bit is the most expensive
+    if tracker.try_raise_usage(launch, largest_amounts, highest_price, may_grow=may_grow):
+        launch.mask |= mask
+        return
+
+    for bit in iter_bits(mask):
+        entry = offerings.by_price[bit]
+        if tracker.try_raise_usage(launch, amounts_of_type(entry.type, limits), entry.price, may_grow=may_grow):
+            launch.mask |= 1 << bit
+
+
+def _why_below_min_values(tracker: LimitTracker, offerings: OfferingIndex, launch: AllowedLaunch) -> Reason | None:
+    """Return a reason if the launch has too few offerings for its pool's minValues, or else None."""
+    if tracker.inputs.settings.min_values_policy == "BestEffort":
+        return None
+    unmet = find_unmet_min_values(offerings, tracker.pools[launch.pool], launch.mask)
+    if unmet is None:
+        return None
+    requirement, value_count = unmet
+    message = (
+        f"NodePool {launch.pool} requires {requirement.min_values} values of {requirement.key} (minValues) but "
+        f"the instance types that fit within the limits have only {value_count}; raise {tracker.limit_names}, or "
+        "lower minValues"
+    )
+    return Reason("LimitExceeded", message)
+
+
+def find_unmet_min_values(
+    offerings: OfferingIndex, pool: NodePool, mask: OfferingMask
+) -> tuple[Requirement, int] | None:
+    """Return the pool's first requirement whose minValues the offerings in ``mask`` do not meet, or None.
+
+    It comes with the number of distinct values that the offerings do have for its label.
+    """
+    for requirement in pool.requirements:
+        if requirement.min_values is not None:
+            value_count = len(offerings.label_values(mask, normalize_label_key(requirement.key)))
+            if value_count < requirement.min_values:
+                return requirement, value_count
+    return None
+
+
+def _pool_of_cheapest(offerings: OfferingIndex, mask: OfferingMask) -> PoolName:
+    return offerings.templates[offerings.by_price[lowest_bit(mask)].template_index].pool.name
