@@ -62,12 +62,16 @@ class SchedulingRun(msgspec.Struct):
     limits: LimitTracker
     planned_nodes: list[NodeToLaunch] = []
     blocked_ranks: set[int] = set()
-    """The weight ranks whose pools can launch nothing more. All are blocked if ``inputs.may_launch`` is false.
-
-    ``scheduler`` adds to the set, and clears it when it allows more of the ``avoided`` offerings.
-    """
+    """The weight ranks whose pools can launch nothing more in this stage. All, if ``inputs.may_launch`` is false."""
     avoided: tuple[CapacityError, ...] = ()
-    """The zones and instance types that the current round leaves out, in addition to EC2's capacity errors."""
+    """The zones and instance types that the current stage leaves out, in addition to EC2's capacity errors."""
+
+    def start_stage(self, avoided: tuple[CapacityError, ...]) -> None:
+        """Begin a *stage*: the rounds that leave out these zones and instance types. What has failed is tried again."""
+        self.avoided = avoided
+        self.placer.forget_failed_attempts()
+        if self.inputs.may_launch:
+            self.blocked_ranks.clear()
 
     def launchable_domains(self) -> DomainFinder:
         """Return a finder for the topology domains in which nodes may be launched now."""
@@ -79,15 +83,24 @@ class SchedulingRun(msgspec.Struct):
             else:
                 available = offerings.usable_mask & ~offerings.mask_of_capacity_errors(errors)
                 masks.append(available & self.limits.mask_within_limits(offerings))
-        return self._domain_finder(masks)
+        return _domain_finder(self.inputs, self.offering_indexes, self.daemon_rules, masks)
 
     def all_domains(self) -> DomainFinder:
         """Return a finder for all domains of the pools, regardless of limits, capacity errors and avoided offerings."""
-        return self._domain_finder([offerings.usable_mask for offerings in self.offering_indexes])
+        return _domain_finder(self.inputs, self.offering_indexes, self.daemon_rules)
 
-    def _domain_finder(self, masks: list[OfferingMask]) -> DomainFinder:
-        best_effort = self.inputs.settings.min_values_policy == "BestEffort"
-        return DomainFinder(self.offering_indexes, masks, self.daemon_rules, best_effort)
+
+def _domain_finder(
+    inputs: SchedulingInput,
+    offering_indexes: tuple[OfferingIndex, ...],
+    daemon_rules: tuple[HostRule, ...],
+    masks: list[OfferingMask] | None = None,
+) -> DomainFinder:
+    """Return a finder for the offerings in ``masks``, one for each weight rank. By default, for all usable ones."""
+    if masks is None:
+        masks = [offerings.usable_mask for offerings in offering_indexes]
+    best_effort = inputs.settings.min_values_policy == "BestEffort"
+    return DomainFinder(offering_indexes, masks, daemon_rules, best_effort)
 
 
 def start_scheduling(
@@ -118,13 +131,16 @@ def start_scheduling(
 
     offering_indexes = OfferingIndex.of(*_index_inputs(inputs, daemons, groups))
     topology_pods = _register_running_pods(running_pods, {node.name: node for node in nodes}, selectors)
+    daemon_rules = tuple(_host_rule(pod, _register_anti_affinity(pod, selectors), selectors) for pod in daemons)
+    # The topology gets all nodes, unlike the placer: the pods of a node that accepts no more still count.
+    all_domains = _domain_finder(inputs, offering_indexes, daemon_rules)
+    topology = Topology.of(selectors, (group.rules for group in groups), all_domains, nodes, topology_pods)
     placer = placer_class(
         groups=groups,
-        topology=Topology(selectors.keys_by_selector, selectors.hostname_selectors),
+        topology=topology,
         nodes=[node for node in nodes if _accepts_more_pods(node, inputs)],
         waiting={group_index: list(group.keys) for group_index, group in enumerate(groups)},
     )
-    daemon_rules = tuple(_host_rule(pod, _register_anti_affinity(pod, selectors), selectors) for pod in daemons)
     run = SchedulingRun(
         inputs=inputs,
         placer=placer,
@@ -135,9 +151,6 @@ def start_scheduling(
         blocked_ranks=set() if inputs.may_launch else set(range(len(offering_indexes))),
         avoided=inputs.avoided,
     )
-    # Placing a pod adds to the counters, so they come first. Both steps get all nodes, unlike the placer: the pods of a
-    # node that accepts no more still count.
-    _init_topology_counts(run, nodes, topology_pods)
     _place_pods_with_target_node(run, pods, nodes)
     return run
 
@@ -218,31 +231,6 @@ def _host_rule(pod: Pod, anti_affinity: Iterable[tuple[str, int]], selectors: Se
     # Anti-affinity by host name caps the node's matching pods at 0, or at 1 if this pod is one of them.
     caps |= {selector: int(selector in matches) for key, selector in anti_affinity if key == names.HOSTNAME}
     return HostRule(tuple(sorted(matches)), tuple(sorted(caps.items())))
-
-
-def _init_topology_counts(
-    run: SchedulingRun, nodes: Iterable[ExistingNode], topology_pods: Iterable[TopologyPod]
-) -> None:
-    """Create the counters for the pending pods' topology spread constraints, and count the running pods."""
-    topology = run.placer.topology
-    distinct_rules = dict.fromkeys(group.rules for group in run.placer.groups)
-    for rules in distinct_rules:
-        constraints = []
-        for level in rules.levels:
-            # Spread by host name is part of the host rules instead.
-            constraints += [constraint for constraint in level.spread if constraint.key != names.HOSTNAME]
-        for constraint in dict.fromkeys(constraints):
-            # This returns the counter that ``topology.spreads`` holds, and creates it on first use.
-            spread = topology.spread_counts(constraint, rules.example)
-            spread.max_skew = min(spread.max_skew, constraint.spec.max_skew)
-
-    # As in Karpenter, a domain counts if it has a node, or if a pool could launch a node there.
-    all_domains = run.all_domains()
-    for spread in topology.spreads.values():
-        possible_values = sorted(all_domains.possible_values(spread.key, spread.filter))
-        spread.domains.update(dict.fromkeys(possible_values, 0))
-        spread.deciding_keys = all_domains.keys_tested_by(spread.filter)
-    topology.count_running(nodes, topology_pods)
 
 
 def _place_pods_with_target_node(run: SchedulingRun, pods: Sequence[Pod], nodes: Iterable[ExistingNode]) -> None:
