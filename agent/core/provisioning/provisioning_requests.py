@@ -11,7 +11,7 @@ A node that is launched for them is *booked*: it stays cordoned until the real p
 (``booked_nodes``). A cordon is used because every DaemonSet tolerates it. With a taint, a node might
 lack its device plugin, and never be ready.
 
-``snapshot.builder`` calls ``with_merged_pod_sets`` first. Then ``provisioner`` calls ``active_requests``,
+``snapshot.builder`` calls ``with_merged_pod_sets`` first. Then provisioning calls ``active_requests``,
 ``with_bookings`` and ``place_on_ready_nodes``, in that order.
 """
 
