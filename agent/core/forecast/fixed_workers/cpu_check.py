@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
-from agent.core.forecast.fixed_workers.memory_and_spread_check import node_for_launch
+from agent.core.forecast.fixed_workers.node_topology import node_for_launch
 from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast
 from agent.core.forecast.fixed_workers.spot_and_burstable_warnings import instance_type_of
 from agent.core.scheduling.node_fit import node_allows_pod

@@ -22,7 +22,7 @@ from agent.core.forecast.fixed_workers.edited_cluster import (
     workload_arguments,
 )
 from agent.core.forecast.fixed_workers.measured_usage import MIB, find_underestimated_pods
-from agent.core.forecast.fixed_workers.memory_and_spread_check import workloads_on_several_nodes, zone_of
+from agent.core.forecast.fixed_workers.node_topology import workloads_on_several_nodes, zone_of
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.provisioning.nodepool_fit import may_run_in
 from agent.core.scheduling.pod_classification import is_reschedulable
