@@ -5,6 +5,7 @@ A fixed worker is a node that Joinery did not launch. `joinery cost` recommends 
 
 Start with ``pod_destinations``, which runs the daemon's own decision as if some workers were being replaced.
 ``removable_workers`` calls it for many sets of workers, to find one that is safe to remove and saves money.
+``removal_safety`` judges each of those sets.
 ``cost_reduction_steps`` has the edits, such as allowing spot instances, after which that search may save more.
 ``shared_nodes`` and ``declared_needs`` are two larger edits, and ``edited_cluster`` holds the result of any edit.
 
@@ -12,7 +13,8 @@ The search's inputs are ``fixed_worker_facts`` and ``measured_usage``. ``keep_re
 
 The other modules add what the daemon's decision does not consider:
 
-* ``memory_and_spread_check``: would a node run out of memory, or a workload end up on one node?
+* ``memory_and_spread_check``: would a node run out of memory, or a workload end up on one node? It examines a
+  ``placement_simulation``, and takes zones and labels from ``node_topology``.
 * ``cpu_check``: would the pods get fewer CPUs than they use?
 * ``full_node_taint_check``: does a taint keep pods off the workers whose memory is full?
 * ``spot_and_burstable_warnings``: could a pod land on a spot or a burstable instance?

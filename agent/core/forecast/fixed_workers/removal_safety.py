@@ -1,0 +1,112 @@
+"""Decides whether a given set of fixed workers can be removed together, whatever that costs.
+
+A fixed worker is a node that Joinery did not launch. ``removable_workers`` asks this for many sets. Each answer needs
+a full decision of the daemon (``pod_destinations``), so ``Forecaster`` caches those. ``SafetyCheck`` adds what that
+decision does not consider. Messages have no capital letter or period, because reports embed them in sentences.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from agent.core.forecast.fixed_workers.cpu_check import describe_cpu_shortage
+from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
+from agent.core.forecast.fixed_workers.keep_reasons import KeepCause, KeepReason
+from agent.core.forecast.fixed_workers.measured_usage import find_underestimated_pods
+from agent.core.forecast.fixed_workers.memory_and_spread_check import why_unsafe
+from agent.core.forecast.fixed_workers.nodes_for_replicas import launches_for_replicas
+from agent.core.forecast.fixed_workers.placement_simulation import FreeCapacity
+from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast, predict_placements
+from agent.core.forecast.scaled_to_zero_workloads import warn_of_stranded_workloads
+from agent.core.memory_usage.effective_requests import with_used_memory
+from agent.core.state.cluster import ClusterState
+from agent.model.plan import Snapshot
+
+_ONLY_TEMPORARY_NODES: Final = (
+    KeepCause.UNKNOWN,
+    "pods fit only on nodes that Joinery may have launched for a burst; run this again at a quiet hour, or in a day",
+)
+
+ForecastCache = list[tuple[Snapshot, dict[frozenset[str], ReplacementForecast]]]
+"""A cache that searches share. For each snapshot, it has the forecasts by the set of removed nodes.
+
+Searches with different ``FixedWorkerFacts`` share entries, so a forecast must depend on nothing but the snapshot.
+"""
+
+
+class Forecaster:
+    """Predicts where the pods of removed nodes would run. This is the expensive step, so its results are cached."""
+
+    def __init__(self, snapshot: Snapshot, cache: ForecastCache, on_progress: Callable[[], None]) -> None:
+        self.snapshot = snapshot
+        self.cluster = ClusterState.of(with_used_memory(snapshot))
+        self._on_progress = on_progress
+        self._forecasts = _find_or_add_entry(cache, snapshot)
+
+    def forecast(self, nodes: frozenset[str]) -> ReplacementForecast:
+        """Return the forecast for removing these nodes together."""
+        if nodes not in self._forecasts:
+            self._on_progress()
+            forecast = predict_placements(self.cluster, nodes)
+            replica_launches = launches_for_replicas(self.cluster, nodes, forecast)
+            self._forecasts[nodes] = msgspec.structs.replace(forecast, replica_launches=replica_launches)
+        return self._forecasts[nodes]
+
+
+def _find_or_add_entry(cache: ForecastCache, snapshot: Snapshot) -> dict[frozenset[str], ReplacementForecast]:
+    for cached_snapshot, forecasts in cache:
+        if cached_snapshot == snapshot:
+            return forecasts
+    nothing_moves = ReplacementForecast(
+        ready_targets={}, awaited_targets={}, unschedulable=(), unmovable=(), launches=()
+    )
+    new_forecasts: dict[frozenset[str], ReplacementForecast] = {frozenset(): nothing_moves}
+    cache.append((snapshot, new_forecasts))
+    return new_forecasts
+
+
+class SafetyCheck:
+    """Decides whether a set of fixed nodes can be removed together, whatever that costs."""
+
+    def __init__(
+        self, forecaster: Forecaster, facts: FixedWorkerFacts, snapshot_with_temporary_nodes: Snapshot
+    ) -> None:
+        self._forecaster = forecaster
+        self._cluster = forecaster.cluster
+        self._facts = facts
+        self._snapshot_with_temporary_nodes = snapshot_with_temporary_nodes
+        underestimated_pods = find_underestimated_pods(forecaster.snapshot, facts.measured)
+        self._free_capacity = FreeCapacity(self._cluster, facts.measured, underestimated_pods)
+
+    def why_not_removable(self, nodes: frozenset[str]) -> KeepReason | None:
+        """Return why these nodes cannot be removed together, or None if they can."""
+        if message := next(warn_of_stranded_workloads(self._cluster, nodes, self._facts.idle), ""):
+            return KeepCause.NEEDED_BY_IDLE_WORKLOAD, message
+        forecast = self._forecaster.forecast(nodes)
+        if forecast.missing_information:
+            return KeepCause.UNKNOWN, forecast.missing_information
+        if forecast.load_balancer_blockers:
+            return KeepCause.PODS, next(iter(forecast.load_balancer_blockers.values()))
+        if forecast.unschedulable:
+            return self._why_unschedulable(nodes, forecast)
+        if message := why_unsafe(self._free_capacity, nodes, forecast):
+            return KeepCause.MEMORY_OR_SPREAD, message
+        message = describe_cpu_shortage(self._cluster, nodes, forecast, self._facts.measured)
+        return (KeepCause.CPU, message) if message else None
+
+    def _why_unschedulable(self, nodes: frozenset[str], forecast: ReplacementForecast) -> KeepReason:
+        """Return the reason for keeping nodes, some of whose pods the forecast could not schedule."""
+        if not self._cluster.snapshot.pools:
+            return KeepCause.PODS, "pods would fit on no remaining node, and there is no NodePool"
+        if self._fits_with_temporary_nodes(nodes):
+            return _ONLY_TEMPORARY_NODES
+        return KeepCause.PODS, f"pod {forecast.unschedulable[0].pod} would be unschedulable"
+
+    def _fits_with_temporary_nodes(self, nodes: frozenset[str]) -> bool:
+        """Return whether all pods of these nodes could be rescheduled if Joinery's temporary nodes counted too."""
+        snapshot = self._snapshot_with_temporary_nodes
+        if not snapshot.claims:
+            return False
+        cluster = ClusterState.of(with_used_memory(snapshot))
+        return not predict_placements(cluster, nodes).unschedulable
