@@ -19,9 +19,9 @@ from msgspec.structs import replace
 
 from agent.core.draining.workloads.lost_data import with_lost_data
 from agent.core.draining.workloads.read_directories import with_missing_directories
-from agent.core.lifecycle import launch_backoff
 from agent.core.lifecycle.failed_joins import with_failed_joins
 from agent.core.lifecycle.failing_pools import with_failing_pools
+from agent.core.lifecycle.launch_backoff.early_ends import updated_backoffs
 from agent.core.lifecycle.short_lived_capacity import with_early_ends
 from agent.core.lifecycle.unexpected_daemonsets import with_unexpected_daemonsets
 from agent.core.memory_usage.workload_peaks import peaks_to_store
@@ -49,7 +49,7 @@ def with_updated_backoffs(cluster: ClusterState) -> ClusterState:
     If kube-scheduler keeps rejecting a pod, the copy also clears that pod's nominated node.
     """
     # The first step reads the stored back-offs and drops the forgotten ones. Each later step updates its own kinds.
-    updated = launch_backoff.updated_backoffs(cluster)
+    updated = updated_backoffs(cluster)
     updated = with_failed_joins(cluster, updated)
     updated = with_failing_pools(cluster, updated)
     updated = with_early_ends(cluster, updated)

@@ -25,7 +25,7 @@ from typing import Final
 
 import msgspec
 
-from agent.core.lifecycle.launch_backoff import workload_id_of
+from agent.core.lifecycle.launch_backoff.workloads import workload_id_of
 from agent.core.scheduling.pod_classification import is_active, is_pending, pods_launched_for
 from agent.core.scheduling.taints import awaits_taint_removal, has_just_joined
 from agent.core.state import backoffs

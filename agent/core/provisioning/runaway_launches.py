@@ -15,7 +15,7 @@ from datetime import datetime
 from itertools import islice
 from typing import Final, NamedTuple
 
-from agent.core.lifecycle.launch_backoff import pods_in_backoff
+from agent.core.lifecycle.launch_backoff.delayed_pods import pods_in_backoff
 from agent.core.provisioning.failing_workloads import find_pods_of_failing_workloads
 from agent.core.scheduling.pod_classification import pods_launched_for
 from agent.core.scheduling.taints import (
