@@ -32,7 +32,6 @@ from agent.core.exception_barrier import ExceptionBarrier
 from agent.core.in_process_state import next_in_process_state
 from agent.core.lifecycle import (
     instances_of_deleted_clusters,
-    network_test,
     nodepool_status,
     orphaned_instances,
     protected_mode,
@@ -40,6 +39,7 @@ from agent.core.lifecycle import (
 )
 from agent.core.lifecycle.cordons import CordonRequest, CordonRequests
 from agent.core.lifecycle.last_pod_event_time import detect_pod_events
+from agent.core.lifecycle.pod_network import network_test
 from agent.core.lifecycle.pod_network_readiness import dead_peer_notices
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.node_steps import drain_fixed_worker, reconcile_claim, reconcile_deleted_claim

@@ -17,8 +17,9 @@ from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from typing import Final, NamedTuple
 
-from agent.core.lifecycle import network_test, short_lived_capacity
+from agent.core.lifecycle import short_lived_capacity
 from agent.core.lifecycle.failed_launches import failed_launches
+from agent.core.lifecycle.pod_network import network_test
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState

@@ -22,8 +22,8 @@ from datetime import datetime
 import msgspec
 from msgspec.structs import replace
 
-from agent.core.lifecycle import network_test
 from agent.core.lifecycle.failed_launches import FailedLaunch, detect_failed_launch
+from agent.core.lifecycle.pod_network import network_test
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState, hash_annotations

@@ -12,7 +12,7 @@ rebuilt for an instance that was already running.
 
 from datetime import timedelta
 
-from agent.core.lifecycle import network_test
+from agent.core.lifecycle.pod_network import network_test
 from agent.core.lifecycle.pod_network_readiness import dead_peer_of, lacks_network, routes_due_at
 from agent.core.lifecycle.reconcile_results import ReconcileResult, delete_step
 from agent.core.lifecycle.uncordoning import cordoned_until, missing_driver

@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.lifecycle import network_test
+from agent.core.lifecycle.pod_network import network_test
 from agent.core.lifecycle.pod_network_readiness import lacks_network, routes_due_at
 from agent.core.lifecycle.reconcile_results import ReconcileResult, deadline_after, delete_step
 from agent.core.lifecycle.uncordoning import awaited_pods, cordoned_until

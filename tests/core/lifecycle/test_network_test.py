@@ -6,8 +6,8 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.core.lifecycle import network_test
 from agent.core.lifecycle.nodeclaims import next_step
+from agent.core.lifecycle.pod_network import network_test
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import OpenNode

@@ -6,12 +6,9 @@ DNS. The probe pods belong to a DaemonSet that selects nodes by the label ``name
 starts and ends a test by adding and removing that label.
 
 A failing probe alone proves nothing, because DNS may be down, or a NetworkPolicy may forbid the connection. So a probe
-also runs on a *reference node*: the node that the new one replaces, or else one of its pool, or else any worker. The
-test fails only if the probe fails on the new node and passes on the reference node. Without a reference node, or
-without a result in time, the new node is uncordoned. A user who uncordons it ends the test too.
-
-The test takes up to six seconds, so a scale-up skips it if a node with the same setup has passed. A replacement never
-skips it: the same image may have installed other packages at boot, and a firewall may allow only the old nodes' IPs.
+also runs on a *reference node*, which is a worker that is in service. ``nodes_to_test`` chooses both nodes. The test
+fails only if the probe fails on the new node and passes on the reference node. Without a reference node, or without a
+result in time, the new node is uncordoned. A user who uncordons it ends the test too.
 
 ``nodeclaim_registration`` cordons a node that ``has_reference_node``. ``nodeclaim_initialization`` then asks
 ``failure_of`` and ``result_due_at``, and uncordons the node only if both return None. ``label_writes`` keeps the
@@ -22,15 +19,14 @@ test's state on the Node:
 * The annotation ``NETWORK_TEST_PASSED``: the probe was passing when the label was removed.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
-from agent.core.lifecycle.pod_network_readiness import lacks_network, routes_due_at
+from agent.core.lifecycle.pod_network.nodes_to_test import needed_tests
+from agent.core.lifecycle.pod_network.probes import has_test_label, is_network_up, is_passing, probe_on
 from agent.core.lifecycle.uncordoning import MAX_STARTUP_CORDON
-from agent.core.scheduling.node_fit import free_capacity_of
-from agent.core.scheduling.pod_classification import pods_launched_for
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.core.state.failing_pods import has_start_error
 from agent.model import names
@@ -74,40 +70,22 @@ class NetworkTestFailure(NamedTuple):
         )
 
 
-class _NetworkSetup(NamedTuple):
-    """What determines an instance's network. Nodes with equal setups are expected to get the same test result."""
-
-    node_class: str
-    node_class_hash: str | None
-    image_id: str
-    subnet_id: str
-    security_groups: frozenset[str]
-
-
-class _NeededTests(NamedTuple):
-    """The NodeClaims that need the test, by name."""
-
-    claims: dict[names.ClaimName, NodeClaim]
-    reference_nodes: dict[names.ClaimName, Node]
-    """The reference node of each of those NodeClaims for which one was found."""
-
-
 def has_reference_node(cluster: ClusterState, claim: NodeClaim) -> bool:
     """Return whether the NodeClaim's node needs the test and has a reference node, so that it will be tested."""
-    return claim.name in cluster.once(_needed_tests).reference_nodes
+    return claim.name in cluster.once(needed_tests).reference_nodes
 
 
 def failure_of(cluster: ClusterState, claim: NodeClaim) -> NetworkTestFailure | None:
     """Return the failure if the NodeClaim's node fails the test; None if it passes, has no result or is not tested."""
-    tests = cluster.once(_needed_tests)
+    tests = cluster.once(needed_tests)
     node = cluster.node_of(claim)
-    if node is None or claim.name not in tests.claims or _is_passing(cluster, node):
+    if node is None or claim.name not in tests.claims or is_passing(cluster, node):
         return None
 
     probe = probe_on(cluster, node)
     is_probe_running = probe is not None and probe.running_since is not None
     reference = tests.reference_nodes.get(claim.name)
-    if is_probe_running and reference is not None and _is_passing(cluster, reference):
+    if is_probe_running and reference is not None and is_passing(cluster, reference):
         return NetworkTestFailure(node, reference.name, _test_began_at(cluster, node))
 
     # A confirmed failure stands even if the reference node has since stopped passing, or is gone.
@@ -128,8 +106,8 @@ def failure_confirmed_at(cluster: ClusterState, failure: NetworkTestFailure) -> 
 def result_due_at(cluster: ClusterState, claim: NodeClaim, node: Node) -> datetime | None:
     """Return until when a node that has not failed the test waits for a result, or None if it does not wait."""
     now = cluster.snapshot.now
-    reference = cluster.once(_needed_tests).reference_nodes.get(claim.name)
-    if reference is None or _is_passing(cluster, node):
+    reference = cluster.once(needed_tests).reference_nodes.get(claim.name)
+    if reference is None or is_passing(cluster, node):
         return None
     probe = probe_on(cluster, node)
     reference_probe = probe_on(cluster, reference)
@@ -164,7 +142,7 @@ def _not_passing_since(cluster: ClusterState, reference: Node, probe: Pod | None
 def label_writes(cluster: ClusterState) -> Iterator[RelabelNode]:
     """Yield the actions that start and end the test on nodes, and that store its results in their annotations."""
     now = cluster.snapshot.now
-    tests = cluster.once(_needed_tests)
+    tests = cluster.once(needed_tests)
     # The probe on a reference node starts as soon as the new instance is launched, so that its result is there in time.
     nodes_to_probe = {reference.name for reference in tests.reference_nodes.values()}
 
@@ -183,9 +161,9 @@ def label_writes(cluster: ClusterState) -> Iterator[RelabelNode]:
     nodes_to_probe.update(_image_test_nodes(cluster))
 
     for node in cluster.snapshot.nodes:
-        if node.name in nodes_to_probe and not _has_test_label(node):
+        if node.name in nodes_to_probe and not has_test_label(node):
             yield _start_test_action(node, now)
-        elif node.name not in nodes_to_probe and _has_test_label(node):
+        elif node.name not in nodes_to_probe and has_test_label(node):
             yield _end_test_action(cluster, node)
 
 
@@ -194,7 +172,7 @@ def _may_run_probe(cluster: ClusterState, node: Node) -> bool:
 
     An earlier probe could get its address from a CNI plugin that the network then replaces, and would fail forever.
     """
-    return _has_test_label(node) or _is_network_up(cluster, node)
+    return has_test_label(node) or is_network_up(cluster, node)
 
 
 def _image_test_nodes(cluster: ClusterState) -> Iterator[names.NodeName]:
@@ -224,7 +202,7 @@ def _record_failure_action(failure: NetworkTestFailure) -> RelabelNode:
 
 def _end_test_action(cluster: ClusterState, node: Node) -> RelabelNode:
     """Return the action that removes the test label and old results. A pass is recorded if the node has a NodeClaim."""
-    should_record_pass = _is_passing(cluster, node) and cluster.claim_of(node.name) is not None
+    should_record_pass = is_passing(cluster, node) and cluster.claim_of(node.name) is not None
     return RelabelNode(
         reason=_status_reason("ends", node),
         claim=None,
@@ -241,12 +219,12 @@ def _status_reason(event: str, node: Node) -> Reason:
 
 def notices(cluster: ClusterState) -> Iterator[Notice]:
     """Yield a warning for each node whose network is up, and which has been failing the test for ``WARNING_DELAY``."""
-    for claim in cluster.once(_needed_tests).claims.values():
+    for claim in cluster.once(needed_tests).claims.values():
         failure = failure_of(cluster, claim)
         if failure is None or cluster.snapshot.now < failure.since + WARNING_DELAY:
             continue
         node = failure.node
-        if _is_network_up(cluster, node):
+        if is_network_up(cluster, node):
             message = (
                 f"node {node.name} gets no pods, because {failure}; {likely_causes(claim.node_class)}; "
                 f"to use the node anyway: `kubectl uncordon {shell_quote(node.name)}`"
@@ -272,171 +250,6 @@ def recorded_failure_of(claim: NodeClaim) -> Reason | None:
     return Reason(FAILURE_CODE, ready.message) if ready is not None and ready.reason == FAILURE_CODE else None
 
 
-def _needed_tests(cluster: ClusterState) -> _NeededTests:
-    if cluster.snapshot.network_tests is None:
-        return _NeededTests({}, {})  # the DaemonSet is not installed
-    claims = {claim.name: claim for claim in cluster.snapshot.claims if _needs_test(cluster, claim)}
-    if not claims:
-        return _NeededTests({}, {})
-    return _NeededTests(claims, _choose_reference_nodes(cluster, claims.values()))
-
-
-def _choose_reference_nodes(cluster: ClusterState, claims: Iterable[NodeClaim]) -> dict[names.ClaimName, Node]:
-    """Return, for each NodeClaim, the node that it replaces, or else one of its pool, or else any worker."""
-    candidates = _reference_candidates(cluster)
-    candidate_index_by_pod: dict[names.PodKey, int] = {}
-    best_by_pool: dict[str, Node] = {}
-    for index, node in enumerate(candidates):
-        for pod in cluster.pods_by_node.get(node.name, ()):
-            candidate_index_by_pod[pod.key] = index
-        node_claim = cluster.claim_of(node.name)
-        if node_claim is not None and node_claim.pool is not None:
-            best_by_pool.setdefault(node_claim.pool, node)
-    if candidates:
-        fallback: Node | None = candidates[0]
-    else:
-        # No worker is up. A worker that is being probed stays the reference node, because it may be back in a moment.
-        fallback = next((node for node in cluster.once(_workers) if _has_test_label(node)), None)
-
-    reference_nodes: dict[names.ClaimName, Node] = {}
-    for claim in claims:
-        # If pods that the NodeClaim was launched for still run on a candidate, the new node replaces that one.
-        replaced_indexes = [
-            candidate_index_by_pod[key] for key in pods_launched_for(claim) if key in candidate_index_by_pod
-        ]
-        if replaced_indexes:
-            reference_nodes[claim.name] = candidates[min(replaced_indexes)]
-        elif (reference := best_by_pool.get(claim.pool or "", fallback)) is not None:
-            reference_nodes[claim.name] = reference
-    return reference_nodes
-
-
-def _reference_candidates(cluster: ClusterState) -> list[Node]:
-    """Return the workers whose network is up and that can take one more pod, best first."""
-
-    def preference(node: Node) -> tuple[bool, bool, bool, str]:
-        # A node that already runs the probe comes first, so that a reference node stays the same and serves many nodes.
-        return not _has_test_label(node), not _has_passed(cluster, node), node.is_disrupted, node.name
-
-    workers = cluster.once(_workers)
-    candidates = [
-        node for node in workers if _is_network_up(cluster, node) and free_capacity_of(cluster, node).pods > 0
-    ]
-    return sorted(candidates, key=preference)
-
-
-def _workers(cluster: ClusterState) -> list[Node]:
-    """Return the workers that are in service: Joinery's initialized nodes, and workers that it did not launch."""
-    workers = []
-    for node in cluster.snapshot.nodes:
-        claim = cluster.claim_of(node.name)
-        if claim is None:
-            is_in_service = not cluster.is_control_plane(node)
-        else:
-            # A test node, as of `joinery try`, may be broken, and is deleted within seconds. A node that EC2 is
-            # reclaiming may run the cluster's DNS. Once that is evicted, the probe fails everywhere, and the
-            # replacement would stay cordoned while DNS waits for it.
-            is_in_service = claim.is_true("Initialized") and not claim.is_test_node and claim.interruption is None
-        if is_in_service:
-            workers.append(node)
-    return workers
-
-
-def _needs_test(cluster: ClusterState, claim: NodeClaim) -> bool:
-    return _is_starting(cluster, claim) and not _may_skip_test(cluster, claim)
-
-
-def _is_starting(cluster: ClusterState, claim: NodeClaim) -> bool:
-    """Return whether the NodeClaim's instance is booting, or Joinery has yet to uncordon its node."""
-    if claim.provider_id is None or claim.meta.deleted_at is not None or claim.is_true("Initialized"):
-        return False
-    # `joinery try` tests its node itself. An adopted node (one whose NodeClaim was rebuilt) may have been in service
-    # for long, and a node that is booked for a ProvisioningRequest replaces no other node.
-    if (
-        claim.is_test_node
-        or names.ADOPTED_INSTANCE in claim.meta.annotations
-        or names.BOOKED_FOR in claim.meta.annotations
-    ):
-        return False
-    node = cluster.node_of(claim)
-    has_startup_cordon = node is not None and node.unschedulable and names.STARTUP_CORDON in node.meta.annotations
-    return has_startup_cordon or not claim.is_true("Registered")
-
-
-def _may_skip_test(cluster: ClusterState, claim: NodeClaim) -> bool:
-    """Return whether the NodeClaim is a scale-up, and a node with the same setup has passed the test."""
-    if _has_test_label(cluster.node_of(claim)):
-        return False  # a test that has begun runs to its end
-    return _network_setup(cluster, claim) in cluster.once(_proven_setups) and _is_scale_up(cluster, claim)
-
-
-def _is_scale_up(cluster: ClusterState, claim: NodeClaim) -> bool:
-    """Return whether the NodeClaim was launched for pods that were pending then, and for none that ran elsewhere."""
-    launched_at = claim.meta.created_at or cluster.snapshot.now
-    pods_by_key = cluster.once(_pods_by_key)
-    pods = [pods_by_key[key] for key in pods_launched_for(claim) if key in pods_by_key]
-    if any(pod.started_at is not None and pod.started_at < launched_at for pod in pods):
-        return False
-    # A pod that is younger than the NodeClaim does not count: it replaces a StatefulSet's pod of the same name.
-    return any((pod.meta.created_at or launched_at) <= launched_at for pod in pods)
-
-
-def _pods_by_key(cluster: ClusterState) -> dict[names.PodKey, Pod]:
-    return {pod.key: pod for pod in cluster.snapshot.pods}
-
-
-def _network_setup(cluster: ClusterState, claim: NodeClaim) -> _NetworkSetup | None:
-    """Return the setup of the NodeClaim's instance, or None if the instance is not known."""
-    instance = cluster.instance_of_claim(claim)
-    node_class = cluster.node_classes_by_name.get(claim.node_class)
-    if instance is None:
-        return None
-    # The groups are known only once EC2 lists the instance. Until then, assume those of the class.
-    class_groups = node_class.security_groups if node_class is not None else ()
-    return _NetworkSetup(
-        node_class=claim.node_class,
-        node_class_hash=claim.meta.annotations.get(names.NODECLASS_HASH),
-        image_id=instance.image_id,
-        subnet_id=instance.subnet_id,
-        security_groups=frozenset(instance.security_groups or class_groups),
-    )
-
-
-def _proven_setups(cluster: ClusterState) -> set[_NetworkSetup | None]:
-    """Return the setups for which a node that is up has passed the test, and no node has a confirmed failure."""
-    passed: set[_NetworkSetup | None] = set()
-    failed: set[_NetworkSetup | None] = set()
-    for claim in cluster.snapshot.claims:
-        node = cluster.node_of(claim)
-        if node is None or claim.is_test_node:
-            continue
-        if _has_passed(cluster, node) and _is_network_up(cluster, node):
-            passed.add(_network_setup(cluster, claim))
-        elif names.NETWORK_TEST_FAILED in node.meta.annotations:
-            failed.add(_network_setup(cluster, claim))
-    return passed - failed - {None}  # an unknown setup proves nothing
-
-
-def _is_passing(cluster: ClusterState, node: Node) -> bool:
-    """Return whether the probe passes on the node right now."""
-    probe = probe_on(cluster, node)
-    return probe is not None and probe.ready
-
-
-def _has_passed(cluster: ClusterState, node: Node) -> bool:
-    """Return whether the probe passes on the node now, or did when the node's last test ended."""
-    return names.NETWORK_TEST_PASSED in node.meta.annotations or _is_passing(cluster, node)
-
-
-def _is_network_up(cluster: ClusterState, node: Node) -> bool:
-    """Return whether the node is Ready, its CNI's pod works, and it is not waiting for routes."""
-    return node.ready == "True" and not lacks_network(cluster, node) and routes_due_at(cluster, node) is None
-
-
-def _has_test_label(node: Node | None) -> bool:
-    return node is not None and names.NETWORK_TEST_SINCE in node.meta.labels
-
-
 def _test_began_at(cluster: ClusterState, node: Node) -> datetime:
     """Return when the test began on the node, or now if it has yet to begin."""
     now = cluster.snapshot.now
@@ -449,13 +262,3 @@ def _test_began_at(cluster: ClusterState, node: Node) -> datetime:
             return began_at
     # A label that is unreadable or far in the future must not keep the node cordoned.
     return node.meta.created_at or now - RESULT_TIMEOUT
-
-
-def probe_on(cluster: ClusterState, node: Node) -> Pod | None:
-    """Return the node's probe pod, which is ready while the test passes; None if it has none or is not being tested."""
-    return cluster.once(_probes_by_node).get(node.name) if _has_test_label(node) else None
-
-
-def _probes_by_node(cluster: ClusterState) -> dict[str | None, Pod]:
-    probes = cluster.snapshot.network_tests or ()
-    return {pod.node_name: pod for pod in probes if pod.meta.deleted_at is None and not pod.is_finished}
