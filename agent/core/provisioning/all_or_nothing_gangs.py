@@ -194,7 +194,6 @@ def _retry_one_by_one(
     delayed: dict[Gang, PoolReasons] = {}  # added, but still incomplete because of those two limits
     failures_by_shape: dict[object, PoolReasons] = {}
     retries_left = _retry_budget(inputs, result)
-    unlimited_settings = msgspec.structs.replace(inputs.settings, launches_per_minute=_UNLIMITED_LAUNCH_RATE)
     recent_launch_count = sum(inputs.now - launched_at < LAUNCH_RATE_WINDOW for launched_at in inputs.launch_times)
     allowed_launch_count = inputs.settings.launches_per_minute - recent_launch_count
 
@@ -208,24 +207,26 @@ def _retry_one_by_one(
             break
         retries_left -= 1
 
-        other_gangs = left_out.keys() - {gang}
         # ``decided`` keeps all that is placed so far, so the gang gets only what is left.
-        retry_inputs = msgspec.structs.replace(_input_for_retry(inputs, other_gangs), decided=result)
-        # First without the two delaying limits, to learn whether the gang fits at all.
-        undelayed_result = schedule(
-            msgspec.structs.replace(retry_inputs, settings=unlimited_settings, protected_pools={})
-        )
-        if reasons := _find_incomplete_gangs([gang], undelayed_result).get(gang):
-            failures_by_shape[shape] = reasons
-            left_out[gang] = reasons
-            continue
-
-        del left_out[gang]
-        # Then with those limits, if they could change the result.
-        may_be_delayed = bool(inputs.protected_pools) or len(undelayed_result.launches) > allowed_launch_count
-        result = schedule(retry_inputs) if may_be_delayed else undelayed_result
-        delayed = _find_incomplete_gangs([*delayed, gang], result)
+        retry_inputs = msgspec.structs.replace(_input_for_retry(inputs, left_out.keys() - {gang}), decided=result)
+        outcome = _try_gang(retry_inputs, gang, allowed_launch_count)
+        if isinstance(outcome, SchedulingResult):
+            result = outcome
+            del left_out[gang]
+            delayed = _find_incomplete_gangs([*delayed, gang], result)
+        else:
+            left_out[gang] = failures_by_shape[shape] = outcome
     return result, left_out | delayed
+
+
+def _try_gang(inputs: SchedulingInput, gang: Gang, allowed_launch_count: int) -> SchedulingResult | PoolReasons:
+    """Return the result with the gang, or why it would not fit even without launchesPerMinute and protected mode."""
+    unlimited_settings = msgspec.structs.replace(inputs.settings, launches_per_minute=_UNLIMITED_LAUNCH_RATE)
+    undelayed_result = schedule(msgspec.structs.replace(inputs, settings=unlimited_settings, protected_pools={}))
+    if reasons := _find_incomplete_gangs([gang], undelayed_result).get(gang):
+        return reasons
+    may_be_delayed = bool(inputs.protected_pools) or len(undelayed_result.launches) > allowed_launch_count
+    return schedule(inputs) if may_be_delayed else undelayed_result
 
 
 def _retry_budget(inputs: SchedulingInput, result: SchedulingResult) -> int:
