@@ -15,7 +15,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 from agent.core.provisioning.provisioning_requests import active_requests, booked_for, find_ready_node_names
 from agent.core.scheduling.gangs import gang_name
@@ -35,52 +35,82 @@ _CORDONED_COUNT_PATTERN: Final = re.compile(r"\b([0-9]{1,9}) node\(s\) were unsc
 """Matches the number of cordoned nodes in kube-scheduler's message about a pod."""
 
 
+class _RequestState(NamedTuple):
+    """What the booked nodes of an active request depend on."""
+
+    is_provisioned: bool
+    is_fully_placed: bool
+    """Whether the plan has a node for each of its unbound pods."""
+    has_rivals: bool
+
+
 def plan_uncordons(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[list[OpenNodes], list[datetime]]:
     """Return the actions that uncordon booked nodes, and the times at which more nodes are due."""
-    now = cluster.snapshot.now
-    active_by_key = {active.request.key: active for active in active_requests(cluster)}
-    pending_pods = {pod.key: pod for pod in find_pending_pods(cluster.snapshot)}
-    planned_keys_by_node: dict[str | None, list[PodKey]] = defaultdict(list)
-    for placement in placements:
-        planned_keys_by_node[placement.node].append(placement.pod)
-    placed_keys = {placement.pod for placement in placements}
-    ready_names = find_ready_node_names(cluster)
-    cordoned_count = sum(node.unschedulable for node in cluster.snapshot.nodes)
-
-    fully_placed_requests = {
-        key for key, active in active_by_key.items() if placed_keys.issuperset(active.unbound_keys)
-    }
-    requests_with_rivals = {key for key in active_by_key if _has_rivals(key, pending_pods.values())}
-
+    bookings = _Bookings(cluster, placements)
     due_nodes_by_request: dict[str, list[BookedNode]] = defaultdict(list)
     wake_times: list[datetime] = []
     for claim, node in _booked_nodes(cluster):
         request_key = booked_for(claim)
-        planned_keys = planned_keys_by_node[node.name]
-        arrived_pods = [pending_pods[key] for key in planned_keys if key in pending_pods]
-
-        # A node is due at once if its request has ended, or if it is uncordoned but its NodeClaim is still booked.
-        if request_key in active_by_key and node.unschedulable:
-            is_ready_for_pods = active_by_key[request_key].request.is_true("Provisioned") and node.name in ready_names
-            is_unneeded = not planned_keys and request_key in fully_placed_requests  # all its pods fit elsewhere
-            awaits_first_pod = not arrived_pods and not is_unneeded
-            if not is_ready_for_pods or awaits_first_pod:
-                continue
-            due_at = _remaining_pods_deadline(arrived_pods, len(planned_keys)) or now
-            if request_key in requests_with_rivals:
-                due_at = max(due_at, _scheduler_retry_deadline(arrived_pods, cordoned_count) or now)
-            if due_at > now:
-                wake_times.append(due_at)
-                continue
-
-        pod_refs = tuple(object_ref(pod.meta) for pod in arrived_pods)
-        due_nodes_by_request[request_key].append(BookedNode(object_ref(claim.meta), object_ref(node.meta), pod_refs))
+        due_at = bookings.due_at(node, request_key)
+        if due_at is None:
+            continue
+        if due_at > cluster.snapshot.now:
+            wake_times.append(due_at)
+        else:
+            pod_refs = tuple(object_ref(pod.meta) for pod in bookings.arrived_pods(node))
+            booked_node = BookedNode(object_ref(claim.meta), object_ref(node.meta), pod_refs)
+            due_nodes_by_request[request_key].append(booked_node)
 
     actions = [
-        _uncordon_action(key, nodes, is_active=key in active_by_key, has_rivals=key in requests_with_rivals)
+        _uncordon_action(key, nodes, bookings.active_requests.get(key))
         for key, nodes in sorted(due_nodes_by_request.items())
     ]
     return actions, wake_times
+
+
+class _Bookings:
+    """Knows the active requests and the pods that are planned for each node, and so when a booked node is due."""
+
+    def __init__(self, cluster: ClusterState, placements: Sequence[Placement]) -> None:
+        self._now = cluster.snapshot.now
+        self._pending_pods = {pod.key: pod for pod in find_pending_pods(cluster.snapshot)}
+        self._ready_names = find_ready_node_names(cluster)
+        self._cordoned_count = sum(node.unschedulable for node in cluster.snapshot.nodes)
+        self._planned_keys_by_node: dict[str | None, list[PodKey]] = defaultdict(list)
+        for placement in placements:
+            self._planned_keys_by_node[placement.node].append(placement.pod)
+
+        placed_keys = {placement.pod for placement in placements}
+        self.active_requests = {
+            active.request.key: _RequestState(
+                is_provisioned=active.request.is_true("Provisioned"),
+                is_fully_placed=placed_keys.issuperset(active.unbound_keys),
+                has_rivals=_has_rivals(active.request.key, self._pending_pods.values()),
+            )
+            for active in active_requests(cluster)
+        }
+
+    def arrived_pods(self, node: Node) -> list[Pod]:
+        """Return the pods that are planned for the node and exist already."""
+        return [self._pending_pods[key] for key in self._planned_keys_by_node[node.name] if key in self._pending_pods]
+
+    def due_at(self, node: Node, request_key: str) -> datetime | None:
+        """Return when to uncordon the node, or None if it waits for an event and not for a time."""
+        request = self.active_requests.get(request_key)
+        if request is None or not node.unschedulable:
+            return self._now  # the request has ended, or the node is uncordoned but its NodeClaim is still booked
+        if not request.is_provisioned or node.name not in self._ready_names:
+            return None
+
+        planned_keys = self._planned_keys_by_node[node.name]
+        arrived_pods = self.arrived_pods(node)
+        is_unneeded = not planned_keys and request.is_fully_placed  # all the request's pods fit elsewhere
+        if not arrived_pods and not is_unneeded:
+            return None
+        due_at = _remaining_pods_deadline(arrived_pods, len(planned_keys)) or self._now
+        if request.has_rivals:
+            return max(due_at, _scheduler_retry_deadline(arrived_pods, self._cordoned_count) or self._now)
+        return due_at
 
 
 def _has_rivals(request_key: str, pending_pods: Iterable[Pod]) -> bool:
@@ -88,8 +118,10 @@ def _has_rivals(request_key: str, pending_pods: Iterable[Pod]) -> bool:
     return any(gang_name(pod) != request_key for pod in pending_pods)
 
 
-def _uncordon_action(request_key: str, nodes: list[BookedNode], *, is_active: bool, has_rivals: bool) -> OpenNodes:
-    cause = "its pods have been created" if is_active else "it no longer needs capacity"
+def _uncordon_action(request_key: str, nodes: list[BookedNode], request: _RequestState | None) -> OpenNodes:
+    """Return the action that uncordons a request's due nodes. ``request`` is None if it has ended."""
+    has_rivals = request is not None and request.has_rivals
+    cause = "its pods have been created" if request is not None else "it no longer needs capacity"
     reason = Reason("BookingEnded", f"nodes of ProvisioningRequest {request_key} are uncordoned, because {cause}")
     if has_rivals:
         # One node at a time. Otherwise kube-scheduler could clear the nominations of the request's pods, and give
