@@ -1,7 +1,7 @@
 """Combines the results of a decision's steps into a ``Plan``: the last step of ``decide``.
 
-Each part runs in a ``barrier.guard`` block. If the block raises, its variables keep the fallback values that were
-assigned before it.
+Each part runs behind the ``barrier``. If a ``guard`` block raises, its variables keep the values that were assigned
+before it. If the function of a ``run`` raises, the result is the fallback value: the second argument.
 
 *Stored state* is kept in a ConfigMap. *In-process state* is lost when the daemon restarts.
 """
@@ -25,7 +25,8 @@ from agent.core.draining.memory_leaks import failures_with_leak_advice, leak_rec
 from agent.core.draining.out_of_memory_pods import consolidation_backoffs, find_crowded_out_pods
 from agent.core.exception_barrier import ExceptionBarrier
 from agent.core.existing_nodes import ExistingResult
-from agent.core.lifecycle import cordons, launch_backoff
+from agent.core.lifecycle import cordons
+from agent.core.lifecycle.launch_backoff.delayed_pods import next_backoff_end
 from agent.core.lifecycle.scheduler_disagreements import UnboundPods, track_unbound_pods
 from agent.core.lifecycle.uncordoning import with_nominations
 from agent.core.provisioning import capacity_buffers, node_overlays
@@ -34,13 +35,14 @@ from agent.core.provisioning.image_baking import BakingPlan, plan_baking, with_b
 from agent.core.provisioning.provisioner import ProvisioningResult, with_fleet_overrides
 from agent.core.provisioning.provisioning_request_status import ProvisioningRequestUpdates, plan_request_updates
 from agent.core.scheduling.input_and_result import SchedulingResult
+from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import CordonReason
 from agent.core.verification import PlanInvalid
 from agent.model import names
 from agent.model.actions import Action, DeleteClaim, DisruptNode
 from agent.model.names import ClaimName, PodKey
-from agent.model.plan import ColocationNote, FleetPrice, InProcessState, InternalError, Notice, Plan, Snapshot
+from agent.model.plan import FleetPrice, InProcessState, InternalError, Notice, Plan, Snapshot
 from agent.model.reasons import Reason, SchedulingFailure
 
 
@@ -65,16 +67,12 @@ def assemble_plan(
     # Pods of disrupted nodes may share a new node with pending pods, so this result has the launches for both.
     scheduled = disrupted.scheduled
 
-    unbound = UnboundPods()
-    with barrier.guard("pods that are not bound"):
-        unbound = track_unbound_pods(cluster, scheduled.placements)
-    request_updates = ProvisioningRequestUpdates()
-    with barrier.guard("ProvisioningRequests"):
-        request_updates = plan_request_updates(cluster, scheduled)
+    unbound = barrier.run("pods that are not bound", UnboundPods(), track_unbound_pods, cluster, scheduled.placements)
+    request_updates = barrier.run(
+        "ProvisioningRequests", ProvisioningRequestUpdates(), plan_request_updates, cluster, scheduled
+    )
     # A baked image is an AMI that Joinery prepares in advance, so that nodes start faster.
-    baking = BakingPlan()
-    with barrier.guard("baking"):
-        baking = plan_baking(cluster, scheduled)
+    baking = barrier.run("baking", BakingPlan(), plan_baking, cluster, scheduled)
 
     actions = (*_actions_in_order(cluster, existing, provisioned, disrupted, barrier), *request_updates.actions)
     with barrier.guard("nominations"):
@@ -82,26 +80,28 @@ def assemble_plan(
     with barrier.guard("baked images"):
         actions = with_baked_images(cluster, baking, actions)  # also appends baking's own actions
 
-    in_process_state = _with_observations(existing.in_process_state, observed, cluster, barrier)
-    # For an equal key, the later back-off wins. ``|`` makes a new dict, so ``|=`` below changes no step's result.
-    backoffs = existing.stored_state.backoffs | provisioned.backoffs | disrupted.backoffs | unbound.new_backoffs
-    with barrier.guard("failed rescheduling"):
-        backoffs |= backoffs_for_failed_moves(cluster, in_process_state.evicted_requests)
-    with barrier.guard("pods that ran out of memory"):
-        backoffs |= consolidation_backoffs(cluster) | leak_records(cluster.snapshot)
+    observations = _with_observations(existing.in_process_state, observed, cluster, barrier)
+    pod_backoffs = _backoffs_for_harmed_pods(cluster, observations, barrier)
     scheduling_failures = scheduled.failures
     with barrier.guard("unschedulable pods that leak memory"):
-        scheduling_failures = failures_with_leak_advice(cluster.snapshot, provisioned.pods, scheduling_failures)
-    with barrier.guard("replacements that stayed empty"):
-        backoffs |= backoffs_for_unused_replacements(cluster)
+        scheduling_failures = failures_with_leak_advice(cluster.snapshot, provisioned.pods, scheduled.failures)
+    replacement_backoffs: Backoffs = barrier.run(
+        "replacements that stayed empty", {}, backoffs_for_unused_replacements, cluster
+    )
+    notes = barrier.run("notes about replicas on one node", (), colocation_notes.status_notes, cluster)
 
-    notes: tuple[ColocationNote, ...] = ()
-    with barrier.guard("notes about replicas on one node"):
-        notes = colocation_notes.status_notes(cluster)
-
+    # For an equal key, the later back-off wins.
+    backoffs = (
+        existing.stored_state.backoffs
+        | provisioned.backoffs
+        | disrupted.backoffs
+        | unbound.new_backoffs
+        | pod_backoffs
+        | replacement_backoffs
+    )
     stored_state = replace(existing.stored_state, backoffs=backoffs)
     in_process_state = replace(
-        in_process_state,
+        observations,
         unconsolidatable=disrupted.unconsolidatable,
         unused_images=baking.unused_images,
         unbound_placements=unbound.waiting,
@@ -114,7 +114,7 @@ def assemble_plan(
         unbound.next_at,
         request_updates.next_at,
         baking.next_at,
-        launch_backoff.next_backoff_end(cluster, stored_state),
+        next_backoff_end(cluster, stored_state),
     ]
     bugs = (*observed.internal_errors, *barrier.bugs)  # after the last guard, or its error would be lost
     return Plan(
@@ -192,6 +192,16 @@ def _with_observations(
     with barrier.guard("waste"):
         state = replace(state, blocked_savings=cluster.once(waste_by_pool))
     return state
+
+
+def _backoffs_for_harmed_pods(cluster: ClusterState, state: InProcessState, barrier: ExceptionBarrier) -> Backoffs:
+    """Return the back-offs for pods that failed to move, or that ran out of memory."""
+    backoffs: Backoffs = {}
+    with barrier.guard("failed rescheduling"):
+        backoffs |= backoffs_for_failed_moves(cluster, state.evicted_requests)
+    with barrier.guard("pods that ran out of memory"):
+        backoffs |= consolidation_backoffs(cluster) | leak_records(cluster.snapshot)
+    return backoffs
 
 
 def _with_failures_from_bugs(
