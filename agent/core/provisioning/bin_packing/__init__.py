@@ -8,7 +8,8 @@ Read the modules in this order:
 * ``pool_offerings`` lists what can be launched, and ``offering_index`` represents sets of that as bit masks.
 * ``problem`` defines the input and the output, and how pods are added to one node.
 * ``cheapest_nodes`` is the entry point. It solves small problems exactly, and compares heuristics for large ones.
-* ``greedy_heuristic`` is the main heuristic. It packs the pods in the order that ``batches`` gives.
+* ``greedy_heuristic`` is the main heuristic. It packs the pods in the order that ``batches`` gives, and tries
+  the instance types that ``trial_types`` chooses.
 * ``linear_program`` computes a price for each resource, which guides that heuristic.
 * ``lower_bound`` uses such prices to prove how far a result can be from the optimum.
 """

@@ -28,7 +28,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from math import inf
 from operator import le, mul
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -36,14 +36,16 @@ from agent.core.provisioning.bin_packing.batches import form_batches, reserved_f
 from agent.core.provisioning.bin_packing.linear_program import solve_lp, value_of
 from agent.core.provisioning.bin_packing.offering_index import OfferingMask, ResourceVector, sum_vectors
 from agent.core.provisioning.bin_packing.problem import NewNode, NodeBeingFilled, PackingProblem
+from agent.core.provisioning.bin_packing.trial_types import (
+    BestValueTypes,
+    EqualShareTypes,
+    NodeType,
+    TrialTypes,
+    WinningTypes,
+    cheapest_holding,
+)
 
 # These constants trade the price of the result against speed. No value makes a result invalid.
-_PRICE_TOLERANCE: Final = 0.03
-"""A type is tried only if its price per value is within this fraction of the best type's."""
-_MAX_TRIAL_TYPES: Final = 5
-"""How many types are tried for each node."""
-_MAX_OVERSIZE: Final = 1.5
-"""A type is tried only if it costs at most this many times the value of all remaining pods."""
 _COPIES_DIVISOR: Final = 3
 """If the remaining pods could fill n copies of the best trial node, n divided by this number are kept at once."""
 _RESORT_FRACTION: Final = 0.8
@@ -86,17 +88,6 @@ def pack_greedily(
     return nodes
 
 
-class _NodeType(NamedTuple):
-    """An offering that a trial node can have."""
-
-    offering_bit: int
-    price: int
-    capacity: ResourceVector
-
-    def can_hold(self, requests: Iterable[float]) -> bool:
-        return all(map(le, requests, self.capacity))
-
-
 class _DemandQueue(msgspec.Struct):
     """The demands that mainly need one resource, sorted for finding the largest that fits on a node."""
 
@@ -125,12 +116,7 @@ class _BatchPacker(msgspec.Struct):
     In its methods, ``total_requests`` is the sum of the requests of all eligible pods that are still unplaced, and
     ``all_types`` are the types that the batch may use, cheapest first.
 
-    Every so often, a *sort* (``_sort_demands``) rebuilds the queues and chooses ``trial_types``. How that list is used
-    until the next sort depends on the mode:
-
-    * ``caps_force_nodes``: it has the two types around an equal share of the pods, and stays unchanged.
-    * Otherwise, if ``thorough``: it starts with all types, and shrinks to those that gave the best trial nodes.
-    * Otherwise: the LP chooses it anew for every node.
+    Every so often, a *sort* (``_sort_demands``) rebuilds the queues and replaces ``trial_types``.
     """
 
     problem: PackingProblem
@@ -160,8 +146,7 @@ class _BatchPacker(msgspec.Struct):
     """If ``caps_force_nodes``, the demands of later batches that are under that cap."""
     queues: list[_DemandQueue] = []
     """One for each dimension."""
-    trial_types: list[_NodeType] = []
-    """The types worth trying for the next node."""
+    trial_types: TrialTypes = msgspec.field(default_factory=BestValueTypes)
 
     def pack(self, mask: OfferingMask, min_node_price: int) -> Iterator[NewNode]:
         """Yield new nodes from the offerings in ``mask``, and subtract their pods from ``remaining_units``."""
@@ -180,19 +165,11 @@ class _BatchPacker(msgspec.Struct):
                 size_at_sort = sum(map(mul, total_requests, scale_at_sort))
             elif not self.caps_force_nodes:
                 self._update_prices(total_requests, all_types)
-                has_winners_to_reuse = self.thorough and self.trial_types
-                if not has_winners_to_reuse:
-                    self.trial_types = self._promising_types(all_types)
 
             trial_nodes = self._trial_nodes(total_requests, all_types, first_demands)
             if not trial_nodes:
                 return  # the rest of the batch stays in ``remaining_units``
-            # Trying all types for every node would be too slow, so until the next sort only the winners are tried.
-            if self.thorough and not self.caps_force_nodes:
-                winning_bits = {node.offering_bit for node in trial_nodes[:_MAX_TRIAL_TYPES]}
-                self.trial_types = [
-                    node_type for node_type in self.trial_types if node_type.offering_bit in winning_bits
-                ]
+            self.trial_types.record_results(trial_nodes)
 
             node = trial_nodes[0]
             possible_copies = min(self.remaining_units[index] // units for index, units in node.units_by_demand.items())
@@ -208,11 +185,11 @@ class _BatchPacker(msgspec.Struct):
         units = self.remaining_units[demand_index]
         return [amount * units for amount in self.problem.demands[demand_index].requests]
 
-    def _node_types(self, mask: OfferingMask, total_requests: ResourceVector, min_price: int) -> list[_NodeType]:
+    def _node_types(self, mask: OfferingMask, total_requests: ResourceVector, min_price: int) -> list[NodeType]:
         """Return the offerings in ``mask`` that no cheaper one dominates, and that cost ``min_price`` if any does."""
         offerings = self.problem.offerings
         node_types = [
-            _NodeType(bit, offerings.by_price[bit].price, self.problem.usable_capacity(bit))
+            NodeType(bit, offerings.by_price[bit].price, self.problem.usable_capacity(bit))
             for bit in offerings.non_dominated(mask, total_requests)
         ]
         expensive_enough = [node_type for node_type in node_types if node_type.price >= min_price]
@@ -223,7 +200,7 @@ class _BatchPacker(msgspec.Struct):
         unplaced = (index for index in self.eligible_demands if self.remaining_units[index] and index in self.batch)
         return list(islice(unplaced, self.first_pod_choices))
 
-    def _update_prices(self, total_requests: ResourceVector, all_types: list[_NodeType]) -> float:
+    def _update_prices(self, total_requests: ResourceVector, all_types: list[NodeType]) -> float:
         """Solve the LP, and set ``unit_prices`` and ``scale`` from it. Return its fractional number of nodes."""
         offers = [(node_type.price, node_type.capacity) for node_type in all_types]
         solution = solve_lp(total_requests, offers, self.lp_type_indexes)
@@ -237,19 +214,7 @@ class _BatchPacker(msgspec.Struct):
         self.scale = tuple(scale)
         return sum(solution.instances.values())
 
-    def _promising_types(self, all_types: list[_NodeType]) -> list[_NodeType]:
-        """Return the types with about the lowest price per value, or in thorough mode all types, best first."""
-        if not all_types:
-            return []
-        unit_prices = self.unit_prices
-        ranked = sorted(
-            (node_type.price / (value_of(node_type.capacity, unit_prices) or 1.0), node_type) for node_type in all_types
-        )
-        best_ratio, _ = ranked[0]
-        max_ratio = best_ratio * (1 + _PRICE_TOLERANCE)
-        return [node_type for ratio, node_type in ranked if ratio <= max_ratio or self.thorough]
-
-    def _sort_demands(self, total_requests: ResourceVector, all_types: list[_NodeType]) -> None:
+    def _sort_demands(self, total_requests: ResourceVector, all_types: list[NodeType]) -> None:
         """Update the prices, choose the trial types anew, sort the remaining demands and rebuild the queues."""
         self.eligible_demands = [index for index in self.eligible_demands if self.remaining_units[index]]
         nodes_for_resources = self._update_prices(total_requests, all_types)
@@ -258,9 +223,9 @@ class _BatchPacker(msgspec.Struct):
         self.caps_force_nodes = nodes_for_cap > max(1.0, nodes_for_resources)
         if self.caps_force_nodes:
             equal_share = [amount / nodes_for_cap for amount in total_requests]
-            self.trial_types = _types_around(equal_share, all_types)
+            self.trial_types = EqualShareTypes(all_types, equal_share)
         else:
-            self.trial_types = self._promising_types(all_types)
+            self.trial_types = WinningTypes() if self.thorough else BestValueTypes()
 
         # The batch's own demands come first, among them the capped ones, and among those the most valuable.
         self.eligible_demands.sort(
@@ -314,7 +279,7 @@ class _BatchPacker(msgspec.Struct):
         return set(pods_by_cap[tightest]), forced_nodes(tightest)
 
     def _trial_nodes(
-        self, total_requests: ResourceVector, all_types: Sequence[_NodeType], first_demands: Sequence[int]
+        self, total_requests: ResourceVector, all_types: list[NodeType], first_demands: Sequence[int]
     ) -> list[NodeBeingFilled]:
         """Fill a node for each of a few types and each first demand. Return those that took a pod, best value first."""
         trial_nodes = []
@@ -327,24 +292,15 @@ class _BatchPacker(msgspec.Struct):
         return trial_nodes
 
     def _types_to_try(
-        self, total_requests: ResourceVector, all_types: Sequence[_NodeType], first_demand: int
-    ) -> list[_NodeType]:
+        self, total_requests: ResourceVector, all_types: list[NodeType], first_demand: int
+    ) -> list[NodeType]:
         """Return the types for the next node's trials. Each is large enough for one unit of ``first_demand``."""
-        if self.caps_force_nodes:
-            candidates = self.trial_types
-        else:
-            max_price = value_of(total_requests, self.unit_prices) * _MAX_OVERSIZE
-            candidates = [node_type for node_type in self.trial_types if node_type.price <= max_price]
-            if not self.thorough:
-                candidates = candidates[:_MAX_TRIAL_TYPES]
-            # One node for all remaining pods may be best, even if the LP does not favor its type.
-            candidates += _cheapest_holding(total_requests, all_types)
-
+        candidates = self.trial_types.choose(all_types, total_requests, self.unit_prices)
         first_requests = self.problem.demands[first_demand].requests
         large_enough = [node_type for node_type in candidates if node_type.can_hold(first_requests)]
         if large_enough:
             return large_enough
-        return _cheapest_holding(first_requests, all_types)
+        return cheapest_holding(first_requests, all_types)
 
     def _price_per_value(self, node: NodeBeingFilled) -> float:
         """Return the price of the cheapest offering for the node's pods, divided by their value. Lower is better."""
@@ -357,7 +313,7 @@ class _BatchPacker(msgspec.Struct):
         return price / (value or 1.0)
 
     def _fill_node(
-        self, node_type: _NodeType, first_demand: int, total_requests: ResourceVector
+        self, node_type: NodeType, first_demand: int, total_requests: ResourceVector
     ) -> NodeBeingFilled | None:
         """Return a trial node whose resources are used evenly, or None if it cannot take a unit of ``first_demand``."""
         node = NodeBeingFilled(self.problem, node_type.offering_bit, node_type.capacity)
@@ -453,18 +409,3 @@ class _BatchPacker(msgspec.Struct):
                         return position
             start = block_end
         return None
-
-
-def _cheapest_holding(requests: ResourceVector, all_types: Sequence[_NodeType]) -> list[_NodeType]:
-    """Return a list of the cheapest type that is large enough for the requests, or an empty list."""
-    for node_type in all_types:
-        if node_type.can_hold(requests):
-            return [node_type]
-    return []
-
-
-def _types_around(requests: Sequence[float], all_types: list[_NodeType]) -> list[_NodeType]:
-    """Return the cheapest type that holds the requests, or else the most expensive one, and the next cheaper type."""
-    holding_positions = (position for position, node_type in enumerate(all_types) if node_type.can_hold(requests))
-    position = next(holding_positions, len(all_types) - 1)
-    return all_types[max(0, position - 1) : position + 1]
