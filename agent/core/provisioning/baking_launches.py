@@ -30,7 +30,13 @@ _MAX_INSTANCES_PER_HOUR: Final = 8
 
 
 def plan_builder(
-    cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe, records: dict[str, BakeRecord], cause: str
+    cycle: BakingCycle,
+    node_class: NodeClass,
+    recipe: BakeRecipe,
+    records: dict[str, BakeRecord],
+    cause: str,
+    *,
+    are_records_saved: bool,
 ) -> Reason:
     """Plan a builder's launch if that is allowed now, and return the status. ``cause`` says why it is needed.
 
@@ -50,7 +56,7 @@ def plan_builder(
         # A cluster-wide limit forbids any launch now. If that limit is launchesPerMinute, decide again when it ends.
         if (allowed_at := cycle.usage.next_launch_at()) is not None:
             cycle.wake_times.append(allowed_at)
-    elif _may_launch(cycle, node_class):
+    elif are_records_saved and _may_launch(cycle, node_class):
         # The builder counts as the most expensive offering that EC2 may choose.
         most_expensive = offerings[-1]
         record = _new_record(cycle, node_class, recipe, previous_record, most_expensive.override)
@@ -141,7 +147,13 @@ def _new_record(
 
 
 def launch_test_node(
-    cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe, record: BakeRecord, image_id: str
+    cycle: BakingCycle,
+    node_class: NodeClass,
+    recipe: BakeRecipe,
+    record: BakeRecord,
+    image_id: str,
+    *,
+    are_records_saved: bool,
 ) -> Reason | None:
     """Plan the launch of a test node. Return what blocks it, or None if it is planned or only delayed briefly."""
     # ``is_bake_requested`` is False once the bake has begun. ``is_asked`` remembers that `joinery bake` started it.
@@ -161,7 +173,7 @@ def launch_test_node(
         return None if launch.code == "LaunchRate" else Reason("Braked", f"no test node is launched: {launch}")
 
     is_launching_for_pods = bool(cycle.scheduled.launches)
-    if _may_launch(cycle, node_class) and not is_launching_for_pods:
+    if are_records_saved and _may_launch(cycle, node_class) and not is_launching_for_pods:
         candidates = tuple(with_image(override, image_id) for override in launch.candidates)
         cycle.actions.append(replace(launch, candidates=candidates))
     return None
@@ -222,17 +234,14 @@ def _why_quota_blocks(
 def _may_launch(cycle: BakingCycle, node_class: NodeClass) -> bool:
     """Return whether a builder or a test node may be launched for the class in this cycle.
 
-    Only one is launched at a time, across all classes. The class must also wait until its bake records are saved,
-    and until the builders of its finished bakes are terminated.
+    Only one is launched at a time, across all classes. The class must also wait until the builders of its finished
+    bakes are terminated.
     """
     snapshot = cycle.cluster.snapshot
     if not may_launch(snapshot) or any(key.startswith(image_bakes.BUILDER_BUSY_PREFIX) for key in snapshot.busy):
         return False
-    for action in cycle.actions:
-        if isinstance(action, actions.LaunchBuilder | actions.Launch):
-            return False
-        if isinstance(action, actions.WriteBakeRecords) and action.name == node_class.name:
-            return False
+    if any(isinstance(action, actions.LaunchBuilder | actions.Launch) for action in cycle.actions):
+        return False
     builders = [instance for instance in _baking_instances_of(cycle, node_class) if instance.bake and instance.alive]
     return all(builder.bake in cycle.open_bakes for builder in builders)
 
