@@ -21,8 +21,8 @@ from agent.model.reasons import pluralize
 from agent.model.scheduling_constraints import single_required_value
 from agent.model.user_messages import quote_output, shell_quote
 from agent.report.formatting.money_and_units import format_clock_time
+from agent.report.problems.node_problem_parts import build_node_problem, daemonset_name, format_node_and_others
 from agent.report.problems.out_of_memory import find_out_of_memory_problems
-from agent.report.problems.pods_not_starting import build_node_problem, daemonset_name, format_node_and_others
 from agent.report.problems.unready_nodes import find_unready_node_problems
 from agent.report.status_document import Problem
 

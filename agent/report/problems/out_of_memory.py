@@ -32,7 +32,7 @@ from agent.model.names import ClaimName, NodeName
 from agent.model.plan import KubeletEviction, Plan, Snapshot
 from agent.model.reasons import pluralize
 from agent.report.formatting.money_and_units import format_clock_time, usd
-from agent.report.problems.pods_not_starting import build_node_problem, format_node_and_others
+from agent.report.problems.node_problem_parts import build_node_problem, format_node_and_others
 from agent.report.status_document import HOURS_PER_MONTH, Problem
 
 MAX_WORKLOADS_IN_MESSAGE: Final = 3

@@ -6,8 +6,7 @@ then shows only failing pods. But most failing pods are not their node's fault, 
 * a pod fails on it, while pods of the same template work on other nodes and not on this one; or
 * Joinery launched it, and nothing but DaemonSet pods has started on it.
 
-The nodes of one NodePool share one problem, which quotes the kubelet's error. The module also has the helpers with
-which other modules describe a problem of a node.
+The nodes of one NodePool share one problem, which quotes the kubelet's error.
 """
 
 from collections import defaultdict
@@ -22,12 +21,16 @@ from agent.core.state.failing_pods import describe_pod_failure, has_start_error,
 from agent.core.state.pod_owners import TopOwner, revision_of, top_owner
 from agent.model.kubernetes import Node, Pod
 from agent.model.plan import Plan
-from agent.model.reasons import pluralize
 from agent.model.user_messages import quote_output, shell_quote
+from agent.report.problems.node_problem_parts import (
+    build_node_problem,
+    describe_failing_daemonset,
+    format_node_and_others,
+    has_kubelet_error,
+    pool_name_of_node,
+)
 from agent.report.status_document import Problem
 
-PODS_CANNOT_START_CODE: Final = "PodsCannotStart"
-"""The code of every problem that ``build_node_problem`` builds, even one about evictions, memory or an unready node."""
 SLOW_START_TIMEOUT: Final = timedelta(minutes=10)
 """How long a pod may wait on its node without an error from the kubelet. A large image takes minutes."""
 READY_GRACE_PERIOD: Final = timedelta(minutes=3)
@@ -93,54 +96,6 @@ def find_pod_start_problems(cluster: ClusterState, plan: Plan) -> Iterator[Probl
         yield build_node_problem(cluster, first.node_name, title, _cause_and_advice(cluster, first), topic)
 
 
-def build_node_problem(cluster: ClusterState, node_name: str, title: str, details: str, topic: str) -> Problem:
-    """Return a problem of a node. It is attributed to the node's NodePool, if the node has one."""
-    message = f"{title}; {details}"
-    if pool_name := pool_name_of_node(cluster, node_name):
-        return Problem("NodePool", pool_name, PODS_CANNOT_START_CODE, message, title, topic=topic)
-    return Problem("Node", node_name, PODS_CANNOT_START_CODE, message, title, topic=topic)
-
-
-def pool_name_of_node(cluster: ClusterState, node_name: str) -> str:
-    """Return the name of the node's NodePool, or "" if Joinery did not launch the node or it no longer exists."""
-    claim = cluster.claim_of(node_name)
-    if claim is None:
-        return ""
-    return claim.pool or ""
-
-
-def format_node_and_others(node_name: str, other_count: int) -> str:
-    """Return a phrase such as "node-a and 2 other nodes", or only the name if there are no others."""
-    return f"{node_name} and {pluralize(other_count, 'other node')}" if other_count else node_name
-
-
-def describe_failing_daemonset(cluster: ClusterState, node: Node) -> str:
-    """Return a suffix for a message, beginning with "; ", that names a DaemonSet whose pod fails on the node, or "".
-
-    Other pods may depend on that DaemonSet, so it can be why they do not start.
-    """
-    daemon_pods = (pod for pod in cluster.pods_by_node.get(node.name, ()) if pod.is_daemonset_pod)
-    for pod in sorted(daemon_pods, key=lambda pod: (not _has_error(pod), pod.key)):  # those with an error first
-        # With this timeout, a pod that is only slow to start never counts as failing.
-        if error := describe_pod_failure(pod, cluster.snapshot.now, timedelta.max):
-            daemonset = f"{pod.meta.namespace}/{daemonset_name(cluster, pod)}"
-            return f"; the pod of DaemonSet {daemonset} fails there with {quote_output(error)}"
-    return ""
-
-
-def daemonset_name(cluster: ClusterState, pod: Pod) -> str:
-    """Return the name of the DaemonSet that owns the pod."""
-    for daemonset in cluster.snapshot.daemonsets:
-        if daemonset.meta.uid == pod.owner_uid:
-            return daemonset.meta.name
-    return top_owner(cluster.snapshot, pod).name
-
-
-def _has_error(pod: Pod) -> bool:
-    """Return whether the kubelet reports a crash or a start error, as opposed to a pod that only waits."""
-    return bool(pod.crash) or has_start_error(pod)
-
-
 def _owners_with_halted_move(cluster: ClusterState, plan: Plan) -> set[str]:
     """Return the UIDs of the controllers of the pods for which the plan has the warning MoveHalted."""
     pod_uids = {notice.uid for notice in plan.notices if notice.reason.code == "MoveHalted"}
@@ -189,7 +144,7 @@ def _failing_pods_on_ready_nodes(cluster: ClusterState) -> Iterator[_FailingPod]
 
 
 def _strength_of_evidence(failing: _FailingPod) -> tuple[bool, bool, str]:
-    return _has_error(failing.pod), bool(failing.working_node), failing.pod.key
+    return has_kubelet_error(failing.pod), bool(failing.working_node), failing.pod.key
 
 
 def _blame_on_node(cluster: ClusterState, node: Node, pod: Pod) -> _FailingPod | None:
@@ -233,7 +188,7 @@ def _cause_and_advice(cluster: ClusterState, failing: _FailingPod) -> str:
     pod = failing.pod
     error = describe_pod_failure(pod, cluster.snapshot.now, SLOW_START_TIMEOUT)
     cause = f"the kubelet says of {pod.key}: {quote_output(error)}"
-    if not _has_error(pod):
+    if not has_kubelet_error(pod):
         node = next(node for node in cluster.snapshot.nodes if node.name == failing.node_name)
         cause += describe_failing_daemonset(cluster, node)
 

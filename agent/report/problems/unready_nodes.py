@@ -31,7 +31,7 @@ from agent.model.plan import Plan
 from agent.model.reasons import format_duration, pluralize
 from agent.model.user_messages import shell_quote
 from agent.report.formatting.money_and_units import format_clock_time
-from agent.report.problems.pods_not_starting import build_node_problem, format_node_and_others, pool_name_of_node
+from agent.report.problems.node_problem_parts import build_node_problem, format_node_and_others, pool_name_of_node
 from agent.report.status_document import Problem
 
 AWAITS_REPAIR_CODE: Final = "NodeAwaitsRepair"
