@@ -28,8 +28,8 @@ from agent.preflight.account.first_launch_dry_run import dry_run_finding, dry_ru
 from agent.preflight.account.suggested_iam_statements import baking_statements
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import CallerFinding, Finding, FindingSummary, Level, NoteFinding
-from agent.report.problems.detection import FIRST_POOL_ADVICE
 from agent.report.problems.expiring_dependencies import selector_not_found_problem
+from agent.report.problems.new_nodes import FIRST_POOL_ADVICE
 
 if TYPE_CHECKING:
     from types_boto3_ec2.type_defs import TagTypeDef

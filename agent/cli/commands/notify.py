@@ -21,10 +21,11 @@ from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.kube.running_controllers import read_lease
 from agent.report.problems import missing_leader
-from agent.report.problems.detection import failing_daemon_problem, lease_unreadable_problem, no_leader_problem
+from agent.report.problems.daemon_problems import failing_daemon_problem, lease_unreadable_problem, no_leader_problem
 from agent.report.records.history_record import history_path
 from agent.report.serving.webhook import STATE_FILE, Webhook
-from agent.report.status_document import DAEMON_DOWN, Problem
+from agent.report.status_document import Problem
+from agent.report.status_problems import DAEMON_DOWN
 from agent.settings import Settings, SettingsError, load, load_valid_lines
 
 

@@ -23,7 +23,7 @@ from agent.model import actions as a
 from agent.model import names
 from agent.model.actions import Action
 from agent.model.reasons import format_duration
-from agent.report.problems.detection import LAUNCHES_TOPIC
+from agent.report.problems.titles_and_topics import LAUNCHES_TOPIC
 from agent.report.status_document import Problem
 
 REPORT_AFTER: Final = timedelta(minutes=1)

@@ -31,14 +31,14 @@ from agent.kube.status_configmap import read_lease_and_status_freshness, read_st
 from agent.model.plan import Plan, Snapshot
 from agent.report.plans import snapshot_file
 from agent.report.problems import missing_leader
-from agent.report.problems.detection import (
+from agent.report.problems.daemon_problems import (
     delivery_failure_problem,
     disk_unwritable_problem,
     find_token_expiry_problems,
     lease_unreadable_problem,
     no_leader_problem,
-    sort_by_severity,
 )
+from agent.report.problems.detection import sort_by_severity
 from agent.report.records.demand_record import DemandRecorder, demand_path
 from agent.report.records.history_record import HistoryRecorder, history_path
 from agent.report.records.log_and_events import CycleLogger
@@ -51,13 +51,11 @@ from agent.report.serving.webhook import STATE_FILE, Webhook, ping_heartbeat_url
 from agent.report.status.document_builder import build_status_document
 from agent.report.status.leader_status import decode_leader_status, with_leader_problems, with_problems_before_start
 from agent.report.status.pending_pods import pods_of_closed_pools
-from agent.report.status_document import (
+from agent.report.status_document import DaemonStatus, Problem, StatusDocument
+from agent.report.status_problems import (
     DAEMON_DOWN,
     DAEMON_PROBLEM_KINDS,
     JOB_FAILING,
-    DaemonStatus,
-    Problem,
-    StatusDocument,
     find_stalled_daemon_problem,
     problems_needing_attention,
     status_and_headline,
@@ -237,7 +235,9 @@ class Reporter:
         problems = [no_leader_problem(no_leader_message)] if no_leader_message else []
         problems += self._get_job_problems()
         problems += self._reporting_problems()
-        problems += detect_cost_jump(snapshot, document, history.entries, history.hours, history.launch_shares_by_claim)
+        problems += detect_cost_jump(
+            snapshot, document, history.entries, history.hours, history.running_nodes.launch_shares_by_claim
+        )
         if write_error := history.write_error():
             problems.append(disk_unwritable_problem(write_error))
         if self._uptime_seconds() > TOKEN_GRACE_SECONDS:

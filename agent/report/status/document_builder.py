@@ -46,8 +46,9 @@ from agent.report import status_document as doc
 from agent.report.formatting.json_output import nano_usd_to_dollars
 from agent.report.plans import image_baking
 from agent.report.plans.plan_json import disruptions
-from agent.report.problems.detection import find_problems, why_pool_cannot_launch
+from agent.report.problems.detection import find_problems
 from agent.report.problems.drained_workers_still_running import find_running_drained_workers
+from agent.report.problems.new_nodes import why_pool_cannot_launch
 from agent.report.status.pending_pods import explain_pending_pods
 
 GIB_PER_CORE: Final = 9

@@ -29,7 +29,7 @@ from agent.model.plan import Placement, Plan
 from agent.model.reasons import SchedulingFailure, pluralize
 from agent.report import status_document as doc
 from agent.report.plans.plan_text import describe_launch
-from agent.report.problems.detection import LIMIT_CODES
+from agent.report.problems.pods_without_node import LIMIT_CODES
 
 POOL_UNAVAILABLE_CODES: Final = LIMIT_CODES | {"LaunchRate", "ProtectedMode", "NodePoolNotReady", "NodeClassNotReady"}
 """The codes which mean that a NodePool has a suitable node for the pod, but cannot launch it now."""

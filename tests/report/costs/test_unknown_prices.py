@@ -8,19 +8,14 @@ from msgspec.structs import replace
 from agent.cli.commands.history import history_table
 from agent.core.forecast.history_replay.replay import ReplayResult
 from agent.report.costs import cost_text
-from agent.report.problems.detection import token_renewal_problem
+from agent.report.problems.daemon_problems import token_renewal_problem
 from agent.report.records.history_record import HistoryLine
 from agent.report.records.period_costs import sum_period_costs
 from agent.report.records.replay_comparison import BeforeAndAfter, comparison_table
 from agent.report.serving.status_page import build_hourly_cost_curve
 from agent.report.status import status_text
-from agent.report.status_document import (
-    DaemonStatus,
-    NodeChange,
-    PoolCost,
-    problems_needing_attention,
-    status_and_headline,
-)
+from agent.report.status_document import DaemonStatus, NodeChange, PoolCost
+from agent.report.status_problems import problems_needing_attention, status_and_headline
 from tests.build import NOW, snapshot
 from tests.report.fleets import drawn, world
 from tests.report.serving.metrics_helpers import of, samples

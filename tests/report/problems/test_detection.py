@@ -22,13 +22,15 @@ from agent.model.plan import (
 )
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import PodCount
-from agent.report.problems.detection import find_token_expiry_problems, no_leader_problem, sort_by_severity
+from agent.report.problems.daemon_problems import find_token_expiry_problems, no_leader_problem
+from agent.report.problems.detection import sort_by_severity
 from agent.report.problems.missing_leader import describe_missing_leader
 from agent.report.serving.status_page import render_status_page
 from agent.report.status import status_text
 from agent.report.status.document_builder import build_status_document
 from agent.report.status.status_text import Screen
-from agent.report.status_document import DaemonStatus, StatusDocument, problems_needing_attention, status_and_headline
+from agent.report.status_document import DaemonStatus, StatusDocument
+from agent.report.status_problems import problems_needing_attention, status_and_headline
 from tests.build import NOW, claim, conditions, failed_claim, failed_instance, machine, meta, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import guard
 from tests.core.draining.termination_helpers import after, marked
