@@ -17,7 +17,8 @@ from agent.kube.capacity_buffers import read_capacity_buffers
 from agent.kube.errors import Denied, KubeError, Retryable
 from agent.kube.watch_cache import WatchCache, WatchedResource
 from agent.model.capacity_buffers import BufferStatus, CapacityBuffer
-from agent.report.status_document import API_UNREADABLE, Problem
+from agent.report.status_document import Problem
+from agent.report.status_problems import API_UNREADABLE
 from agent.thread_progress import ThreadProgress
 from agent.wire.common_fields import WireMeta
 

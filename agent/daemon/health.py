@@ -21,7 +21,8 @@ from typing import Final, Literal, NamedTuple
 import structlog
 
 from agent.kube.clock import Clock
-from agent.report.status_document import JOB_FAILING, STUCK_SECONDS, Problem
+from agent.report.status_document import Problem
+from agent.report.status_problems import JOB_FAILING, STUCK_SECONDS
 from agent.thread_progress import ThreadProgress
 
 log = structlog.get_logger(__name__)

@@ -11,6 +11,7 @@ Each part uses only those that are listed after it:
 * ``status`` builds and prints the status document.
 * ``problems`` finds what needs the user's attention.
 * ``plans`` prints plans, for `joinery plan` and `joinery explain`.
-* ``status_document`` defines the status document, and derives its headline.
+* ``status_problems`` derives the headline and the problems that need attention from a status document.
+* ``status_document`` defines that document.
 * ``formatting`` formats numbers, tables and JSON, and ``join_progress`` summarizes an instance's console output.
 """

@@ -20,7 +20,7 @@ from agent.report.serving.metrics import Metrics
 from agent.report.serving.status_page import render_status_page
 from agent.report.serving.webhook import format_problems_post
 from agent.report.status.document_builder import build_status_document
-from agent.report.status_document import problems_needing_attention, status_and_headline
+from agent.report.status_problems import problems_needing_attention, status_and_headline
 from agent.snapshot.builder import build_snapshot
 from tests.kube.apihttp import merged
 from tests.virtual.models.api_server import NODES, PODS, path_of

@@ -31,8 +31,8 @@ from agent.report.status_document import (
     PendingPod,
     PlanItem,
     Problem,
-    status_and_headline,
 )
+from agent.report.status_problems import status_and_headline
 from agent.settings import override, parse
 from tests.build import NOW, snapshot
 from tests.cli.commands.live_helpers import fill

@@ -9,7 +9,8 @@ from agent.model.kubernetes import ClosedWindow
 from agent.report.records.log_and_events import CycleLogger
 from agent.report.serving.reporter import Reporter
 from agent.report.status import status_text
-from agent.report.status_document import DaemonStatus, PendingPod, Problem, StatusDocument, status_and_headline
+from agent.report.status_document import DaemonStatus, PendingPod, Problem, StatusDocument
+from agent.report.status_problems import status_and_headline
 from agent.settings import defaults, override
 from tests.build import NOW, meta, pod, pool, snapshot
 

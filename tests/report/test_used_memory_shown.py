@@ -8,7 +8,7 @@ import msgspec
 from agent.model.kubernetes import Node
 from agent.report.serving.status_page import render_status_page
 from agent.report.status import status_text
-from agent.report.status_document import status_and_headline
+from agent.report.status_problems import status_and_headline
 from tests.build import amounts, meta, pod, snapshot
 from tests.report.fleets import drawn
 

@@ -20,7 +20,8 @@ import msgspec
 import yaml
 
 from agent.kube import api_paths
-from agent.report.status_document import StatusDocument, status_and_headline
+from agent.report.status_document import StatusDocument
+from agent.report.status_problems import status_and_headline
 from agent.sim import sandbox
 from agent.sim.aws.iam import CONTROL_PLANE_IAM_ROLE
 from agent.sim.daemon_process import DaemonProcess

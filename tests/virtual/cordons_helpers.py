@@ -1,7 +1,7 @@
 """Reads whether a node is closed, and what the daemon says of it."""
 
 from agent.model import names
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.virtual.models.api_server import NODES
 from tests.virtual.models.controllers import label
 

@@ -7,7 +7,7 @@ import pytest
 from agent.model import names
 from agent.model.kubernetes import Condition
 from agent.report.serving.metrics import Metrics
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.daemon.faults.playing import HOUR, cluster, launched, ours
 from tests.virtual.baking import edit_class
 from tests.virtual.checks.history import Evicted

@@ -1,7 +1,7 @@
 """The loss of a control-plane node is reported, although no pod is stuck on it."""
 
 from agent.model import names
-from agent.report.status_document import status_and_headline
+from agent.report.status_problems import status_and_headline
 from tests.chat import Chat
 from tests.virtual.models.api_server import NODES
 from tests.virtual.told_helpers import Watched, world_with

@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 
 from agent.model import names
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.virtual.data_helpers import folder, install, spec
 from tests.virtual.models import failures, kubectl
 from tests.virtual.models.api_server import CLAIMS, NODES, POOLS, path_of, stamp

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from agent.model import names
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.virtual.models import failures
 from tests.virtual.models.api_server import NODES, PODS, path_of
 from tests.virtual.models.controllers import label

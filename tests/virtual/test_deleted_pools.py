@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from agent.model import names
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.virtual.data_helpers import folder, install, spec
 from tests.virtual.histories.pods import IN_BUDGETS
 from tests.virtual.models.api_server import CLAIMS, CLASSES, NODES, PODS, POOLS, path_of

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from agent.model import names
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.virtual.kept_nodes_helpers import put_volume
 from tests.virtual.models.api_server import CLAIMS, NODES, path_of
 from tests.virtual.models.network import Mishap

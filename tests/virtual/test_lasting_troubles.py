@@ -7,7 +7,7 @@ import pytest
 
 from agent.report.serving.metrics import Metrics
 from agent.report.serving.status_page import render_status_page
-from agent.report.status_document import problems_needing_attention, status_and_headline
+from agent.report.status_problems import problems_needing_attention, status_and_headline
 from tests.virtual.models.api_server import PODS, path_of
 from tests.virtual.models.controllers import IN_DEFAULT
 from tests.virtual.models.network import Mishap

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.virtual.models import failures, kubectl
 from tests.virtual.models.api_server import NODES, PODS
 from tests.virtual.models.controllers import IN_DEFAULT, VOLUMES

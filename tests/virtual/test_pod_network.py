@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from agent.model import names
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.virtual.checks import history as h
 from tests.virtual.models.api_server import CLAIMS, CLASSES, NODES, PODS, path_of
 from tests.virtual.models.cloud import ZONES

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from agent.model import names
-from agent.report.status_document import list_problem_messages, problems_needing_attention
+from agent.report.status_problems import list_problem_messages, problems_needing_attention
 from tests.virtual.models.api_server import CLASSES, NODES
 from tests.virtual.models.websites import APPS, Website
 from tests.virtual.ordinary.site import CLASS, MINUTE, App, site

@@ -6,7 +6,7 @@ from agent.core.explanations.nodes import explain_node
 from agent.core.explanations.pods_and_nodepools import explain_pod, explain_pool
 from agent.model import names
 from agent.report.plans import explain
-from agent.report.status_document import list_problem_messages, problems_needing_attention, status_and_headline
+from agent.report.status_problems import list_problem_messages, problems_needing_attention, status_and_headline
 from tests.virtual.models.api_server import NODES
 from tests.virtual.models.world import POOL
 from tests.virtual.ordinary.site import MINUTE, App, site

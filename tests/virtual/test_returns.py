@@ -9,7 +9,7 @@ import pytest
 
 from agent.core.draining.workloads import replica_roles
 from agent.model import names
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.virtual.models import failures
 from tests.virtual.models.api_server import CLAIMS, NODES
 from tests.virtual.models.components import Joining

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.report.status_document import status_and_headline
+from agent.report.status_problems import status_and_headline
 from tests.virtual.models.api_server import NODES, stamp
 from tests.virtual.models.components import condition
 from tests.virtual.models.kubelets import Kubelets

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from agent.model import names
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.virtual.kept_nodes_helpers import Story, put_volume
 from tests.virtual.models.api_server import CLAIMS, NODES, PODS, POOLS, path_of
 from tests.virtual.models.components import Joining

@@ -13,7 +13,8 @@ from agent.core.decide import decide
 from agent.model.plan import Snapshot
 from agent.report.status import status_text
 from agent.report.status.document_builder import build_status_document
-from agent.report.status_document import StatusDocument, status_and_headline
+from agent.report.status_document import StatusDocument
+from agent.report.status_problems import status_and_headline
 from tests import build
 from tests.cli.commands.live_helpers import fill, run, server  # noqa: F401 - a fixture
 from tests.core.provisioning.provisioning_requests_helpers import provisioned, request

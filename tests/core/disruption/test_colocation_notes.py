@@ -16,7 +16,7 @@ from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import Requirement, TopologySpread
 from agent.report.status.document_builder import build_status_document
 from agent.report.status.status_text import Screen, format_status
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.build import NOW, meta
 from tests.core.disruption.replica_separation_helpers import (
     HAND_OVER,

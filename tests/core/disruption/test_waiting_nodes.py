@@ -20,7 +20,7 @@ from agent.model.kubernetes import (
     Toleration,
 )
 from agent.report.status.document_builder import build_status_document
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.build import NOW, after_failed_replacement, amounts, conditions, meta, pod
 from tests.core.disruption.methods.repair_helpers import unready
 from tests.core.disruption.rules_disruption_helpers import ANY, OLD, going, gone, guard, own, running, small, world

@@ -23,8 +23,8 @@ from agent.report.status_document import (
     PoolCost,
     Problem,
     StatusDocument,
-    status_and_headline,
 )
+from agent.report.status_problems import status_and_headline
 from agent.sim.sandbox import Sandbox, create_objects
 from tests.build import NOW
 from tests.real.browser.chromium import Browser, chromium, eventually

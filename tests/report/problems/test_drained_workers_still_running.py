@@ -11,7 +11,7 @@ from agent.model.plan import FixedInstance, Plan
 from agent.report.serving.status_page import render_status_page
 from agent.report.status import status_text
 from agent.report.status.document_builder import build_status_document
-from agent.report.status_document import DRAINED_WORKER_CODES, problems_needing_attention, status_and_headline
+from agent.report.status_problems import DRAINED_WORKER_CODES, problems_needing_attention, status_and_headline
 from tests.build import NOW, ZONE_A, meta, snapshot
 
 KEPT = {names.DO_NOT_DISRUPT: "true"}

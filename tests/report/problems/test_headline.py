@@ -11,13 +11,8 @@ from agent.model.kubernetes import Node
 from agent.model.plan import DecisionSettings, InProcessState, Snapshot, StateConfigMap
 from agent.report.serving.webhook import Webhook
 from agent.report.status import status_text
-from agent.report.status_document import (
-    DaemonStatus,
-    PendingPod,
-    StatusDocument,
-    problems_needing_attention,
-    status_and_headline,
-)
+from agent.report.status_document import DaemonStatus, PendingPod, StatusDocument
+from agent.report.status_problems import problems_needing_attention, status_and_headline
 from tests.build import NOW, conditions, meta, pod, snapshot
 from tests.chat import Chat
 from tests.core.disruption.rules_disruption_helpers import own, running, world

@@ -11,7 +11,8 @@ from agent.report.serving.cost_chart import build_cost_chart
 from agent.report.serving.status_page import render_status_page
 from agent.report.status.saved_so_far import describe_savings_so_far
 from agent.report.status.status_text import Screen, format_status
-from agent.report.status_document import FleetCost, PoolCost, SavingsSinceBaseline, StatusDocument, status_and_headline
+from agent.report.status_document import FleetCost, PoolCost, SavingsSinceBaseline, StatusDocument
+from agent.report.status_problems import status_and_headline
 from tests.build import NOW, snapshot
 from tests.report.serving.page_helpers import Document
 

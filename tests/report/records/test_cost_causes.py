@@ -15,7 +15,8 @@ from agent.report.plans import plan_text
 from agent.report.records.history_record import HistoryLine, HistoryRecorder
 from agent.report.records.log_and_events import CycleLogger
 from agent.report.records.period_costs import sum_period_costs
-from agent.report.status_document import PoolCost, group_pending_pods
+from agent.report.status_document import PoolCost
+from agent.report.status_problems import group_pending_pods
 from tests.build import NOW, amounts, meta, pod, pool, snapshot
 from tests.report.fleets import drawn, joined
 

@@ -5,7 +5,8 @@ from html.parser import HTMLParser
 from agent.report.records.daily_costs import TotalsByHour
 from agent.report.records.replay_comparison import ReplaySummary
 from agent.report.serving.status_page import render_status_page
-from agent.report.status_document import StatusDocument, status_and_headline
+from agent.report.status_document import StatusDocument
+from agent.report.status_problems import status_and_headline
 
 VOID = {"meta", "br", "link", "img", "polyline", "polygon", "rect", "path"}
 

@@ -11,7 +11,8 @@ from agent.model.capacity_buffers import CapacityBuffer
 from agent.report.records.daily_costs import HourlyTotals
 from agent.report.records.history_record import HistoryLine
 from agent.report.serving.cost_jump import detect_cost_jump
-from agent.report.status_document import DaemonStatus, FleetCost, NodeChange, PoolCost, status_and_headline
+from agent.report.status_document import DaemonStatus, FleetCost, NodeChange, PoolCost
+from agent.report.status_problems import status_and_headline
 from tests.build import NOW, amounts, meta, pod, snapshot
 from tests.report.fleets import drawn, joined
 

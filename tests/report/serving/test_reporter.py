@@ -12,7 +12,8 @@ from agent.kube.status_configmap import write_status
 from agent.report.records.log_and_events import CycleLogger
 from agent.report.serving.reporter import Reporter
 from agent.report.status.leader_status import build_leader_status, encode_leader_status
-from agent.report.status_document import DaemonStatus, problems_needing_attention, status_and_headline
+from agent.report.status_document import DaemonStatus
+from agent.report.status_problems import problems_needing_attention, status_and_headline
 from agent.settings import defaults, override
 from tests.build import NOW, machine, node, pod, snapshot
 from tests.chat import Chat

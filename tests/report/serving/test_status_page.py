@@ -9,16 +9,8 @@ from agent.report.records.daily_costs import with_cost_added
 from agent.report.records.history_record import DAY, HistoryLine
 from agent.report.records.replay_comparison import DailyCost, ReplaySummary
 from agent.report.serving.status_page import build_hourly_cost_curve, render_status_page
-from agent.report.status_document import (
-    DaemonStatus,
-    FleetPool,
-    NodeChange,
-    PendingPod,
-    PlanItem,
-    PoolCost,
-    Problem,
-    status_and_headline,
-)
+from agent.report.status_document import DaemonStatus, FleetPool, NodeChange, PendingPod, PlanItem, PoolCost, Problem
+from agent.report.status_problems import status_and_headline
 from tests.build import NOW, pod, snapshot
 from tests.report.fleets import drawn, world
 from tests.report.serving.page_helpers import draw

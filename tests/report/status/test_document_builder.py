@@ -16,7 +16,8 @@ from agent.report.costs.optimal_fleet_price import PackingComparison
 from agent.report.status import status_text
 from agent.report.status.document_builder import build_status_document
 from agent.report.status.status_text import Screen
-from agent.report.status_document import FleetNode, StatusDocument, status_and_headline
+from agent.report.status_document import FleetNode, StatusDocument
+from agent.report.status_problems import status_and_headline
 from tests.build import NOW, claim, failed_claim, failed_instance, machine, meta, node, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import guard, own, running, small, world
 from tests.report.fleets import drawn, joined

@@ -7,7 +7,7 @@ from functools import partial
 
 from agent.report.costs import workload_edits
 from agent.report.costs.single_replica_cost import find_single_replica_cost
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.virtual.models import kubectl
 from tests.virtual.models.api_server import Json
 from tests.virtual.models.controllers import IN_DEFAULT
