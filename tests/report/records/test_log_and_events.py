@@ -195,8 +195,8 @@ def test_reason_for_a_nodeclaims_termination_is_remembered() -> None:
     claim, node, machine = joined(1)
     journal = CycleLogger(Events())  # type: ignore[arg-type]
     publish(journal, snapshot(claims=(claim,), nodes=(node,), instances=(machine,)))
-    assert journal.removal_reason_of(claim.name) is not None
-    assert journal.removal_reason_of(ClaimName("other")) is None
+    assert journal.claim_reasons.removal_reason_of(claim.name) is not None
+    assert journal.claim_reasons.removal_reason_of(ClaimName("other")) is None
 
 
 def test_pod_named_like_an_internal_key_still_gets_exactly_one_event() -> None:
