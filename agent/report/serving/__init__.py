@@ -4,6 +4,6 @@ Start with ``reporter``, which completes the last cycle's status document and ha
 
 * ``status_server`` is the HTTP server, and ``status_client`` is how commands query it.
 * ``status_page`` renders the HTML templates in this directory, with a chart from ``cost_chart``.
-* ``metrics`` has the Prometheus metrics, and ``webhook`` posts problems to a chat.
+* ``metrics`` and ``gauges`` have the Prometheus metrics, and ``webhook`` posts problems to a chat.
 * ``cost_jump`` finds one more problem, in the recorded costs.
 """
