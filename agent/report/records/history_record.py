@@ -19,7 +19,7 @@ Terms:
 """
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -27,33 +27,24 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from agent.core.explanations.instances_without_pods import describe_test_node
-from agent.core.scheduling.pod_classification import pods_launched_for
-from agent.core.state.cluster import ClusterState, replacement_names_of
 from agent.core.state.node_disruptions import NodeDisruption
 from agent.model import names
-from agent.model.kubernetes import NodeClaim, Placeholder
-from agent.model.names import ClaimName, PodKey
 from agent.model.plan import Snapshot
 from agent.model.pod_changes import EVICTED, PodChange, ReplicaShortage, WorkloadWait, pods_evicted_by_cli
 from agent.model.pod_wait_times import PodWaitStats
-from agent.model.reasons import Reason
-from agent.report.plans.plan_text import describe_pods
 from agent.report.records.cost_baseline import CostBaseline, choose_baseline
-from agent.report.records.cost_causes import CostCauses, Shares
+from agent.report.records.cost_causes import CostCauses
 from agent.report.records.daily_costs import HourlyTotals, TotalsByHour, with_cost_added
 from agent.report.records.jsonl_file import MAX_LINE_GAP, REPEAT_LINE_AFTER, JsonlFile, iter_decoded_lines
 from agent.report.records.pod_wait_times import WaitCounter
+from agent.report.records.running_nodes import RunningNodes
 from agent.report.status_document import (
-    BUILDERS,
-    TEST_NODES,
-    FleetNode,
     NodeChange,
     PoolCost,
     SavingsSinceBaseline,
     StatusDocument,
-    problems_needing_attention,
 )
+from agent.report.status_problems import problems_needing_attention
 from agent.settings import Settings
 
 if TYPE_CHECKING:  # reading the record must not import the Kubernetes client
@@ -69,8 +60,6 @@ _CHECK_INTERVAL: Final = timedelta(minutes=1)
 """How often prices and problems are compared with the last line, if no node has changed."""
 _MAX_PROBLEM_TITLES: Final = 5
 """The most problems that one line lists."""
-_MAX_PODS_PER_LAUNCH: Final = 10
-"""The most pod names that are recorded for a launched node."""
 _MAX_UNWRITTEN_ENTRIES: Final = 1000
 """The most entries that are kept in memory while the disk is full."""
 _BURST_LINES: Final = 30
@@ -159,12 +148,7 @@ class HistoryRecorder:
         self._fingerprint: frozenset[object] = frozenset()
         """The NodeClaims and nodes as of the last update."""
         self._updated_at: datetime | None = None
-        self._disruption_messages: dict[str, str] = {}
-        """The message of each NodeClaim's DisruptionReason condition. Another daemon may have set it."""
-        self._node_names: dict[str, str] = {}
-        """The names of the running nodes, by NodeClaim."""
-        self._running_nodes: dict[str, NodeChange] = {}
-        """The launch records of nodes that have not been removed, by NodeClaim, and of builders by instance ID."""
+        self.running_nodes = RunningNodes()
         self.hours: TotalsByHour = {}
         """Hourly cost totals of the last weeks, up to the last entry."""
         self.baseline: CostBaseline | None = None
@@ -185,7 +169,7 @@ class HistoryRecorder:
             for entry in iter_decoded_lines(path, HistoryLine):
                 if entry is None:
                     continue
-                self._track_running_nodes(entry.changes)
+                self.running_nodes.restore(entry.changes)
                 is_in_future = now is not None and entry.at > now + MAX_LINE_GAP
                 # As in ``_append``, the time before an entry is counted before that entry can change the baseline.
                 if last_day and not is_in_future:
@@ -213,11 +197,6 @@ class HistoryRecorder:
         for entry in entries:
             recent_changes += [change for change in entry.changes if change.at > cutoff]
         return tuple(sorted(recent_changes, key=lambda change: change.at, reverse=True))
-
-    def launch_shares_by_claim(self) -> dict[str, Shares]:
-        """Return what each running node was launched for, by NodeClaim: the fraction of its price for each cause."""
-        running_nodes = self._running_nodes.copy()  # another thread may be changing it
-        return {name: launch.launched_for for name, launch in running_nodes.items()}
 
     def waits(self) -> PodWaitStats:
         """Return the pods' waits for a node during the last day, including those that have not ended."""
@@ -276,11 +255,8 @@ class HistoryRecorder:
         self._discard_future_entries(snapshot.now)
 
         causes = CostCauses(snapshot, cycle_logger.headroom)
-        node_changes = (
-            *self._record_launches(snapshot, status, cycle_logger, causes),
-            *self._record_removals(snapshot, cycle_logger),
-            *self._record_builders(snapshot, status),
-        )
+        node_changes = self.running_nodes.update(snapshot, status, cycle_logger.claim_reasons, causes)
+        launch_shares = self.running_nodes.launch_shares_by_claim()
         pod_changes, shortages = cycle_logger.pods.take()
         costs = status.money
         entry = HistoryLine(
@@ -292,8 +268,7 @@ class HistoryRecorder:
             troubles=_problem_titles(status),
             unpriced_nodes=costs.unpriced_nodes,
             down_since=self._down_since,
-            # Needs the launches that were just added to ``_running_nodes``.
-            causes=causes.per_hour(status.nodes, self.launch_shares_by_claim()),
+            causes=causes.per_hour(status.nodes, launch_shares),
             headroom=causes.headroom_per_hour(status.nodes),
             pods=(*self._take_cli_evictions(snapshot), *pod_changes),
             shortages=shortages,
@@ -355,84 +330,6 @@ class HistoryRecorder:
             eviction_times += [pod.at for pod in eviction.pods]
         self._cli_evictions_until = max(eviction_times, default=recorded_until)
         return evictions
-
-    def _record_launches(
-        self, snapshot: Snapshot, status: StatusDocument, cycle_logger: CycleLogger, causes: CostCauses
-    ) -> list[NodeChange]:
-        """Add the NodeClaims that have got an instance to the running nodes, and return their launches."""
-        new_claims = {
-            claim.name: claim
-            for claim in snapshot.claims
-            if claim.provider_id is not None and claim.name not in self._running_nodes
-        }
-        launches = []
-        for node in status.nodes:
-            claim = new_claims.get(ClaimName(node.node_claim))
-            if claim is not None:
-                launch = _launch_change(snapshot, node, claim, cycle_logger, causes)
-                self._running_nodes[claim.name] = launch
-                launches.append(launch)
-        return launches
-
-    def _remember_removal_details(self, snapshot: Snapshot) -> None:
-        """Save what the record of a removal will need. A removal is noticed only once the NodeClaim is gone."""
-        for claim in snapshot.claims:
-            if claim.node_name:
-                self._node_names[claim.name] = claim.node_name
-            condition = claim.condition("DisruptionReason")
-            if condition is not None and condition.status == "True":
-                self._disruption_messages[claim.name] = condition.message
-
-    def _record_removals(self, snapshot: Snapshot, cycle_logger: CycleLogger) -> list[NodeChange]:
-        """Drop the NodeClaims that no longer exist from the running nodes, and return their removals."""
-        self._remember_removal_details(snapshot)
-        existing_claims = {claim.name for claim in snapshot.claims}
-        removals = []
-        for claim_name, launch in list(self._running_nodes.items()):
-            if claim_name in existing_claims or launch.is_builder:
-                continue
-            own_reason = cycle_logger.removal_reason_of(ClaimName(claim_name))
-            condition_message = self._disruption_messages.pop(claim_name, "")
-            del self._running_nodes[claim_name]
-            removal = msgspec.structs.replace(
-                launch,
-                at=snapshot.now,
-                action="removed",
-                reason=_removal_reason(launch, own_reason, condition_message),
-                launched_at=launch.at,
-                pods=(),
-                node_name=self._node_names.pop(claim_name, ""),
-            )
-            removals.append(removal)
-        return removals
-
-    def _record_builders(self, snapshot: Snapshot, status: StatusDocument) -> list[NodeChange]:
-        """Update the running nodes with the builders that have appeared or disappeared, and return those changes."""
-        if snapshot.instances is None:
-            return []  # EC2 cannot be read, so a missing builder may still be running
-        builders = {node.name: node for node in status.nodes if node.node_pool == BUILDERS}
-        changes = []
-        for instance_id, builder in builders.items():
-            if instance_id not in self._running_nodes:
-                launch = _builder_launch_change(snapshot, builder)
-                self._running_nodes[instance_id] = launch
-                changes.append(launch)
-        for instance_id, launch in list(self._running_nodes.items()):
-            if launch.is_builder and instance_id not in builders:
-                del self._running_nodes[instance_id]
-                removal = msgspec.structs.replace(
-                    launch, at=snapshot.now, action="removed", reason="its bake has ended", launched_at=launch.at
-                )
-                changes.append(removal)
-        return changes
-
-    def _track_running_nodes(self, changes: Iterable[NodeChange]) -> None:
-        """Update the set of running nodes with launches and removals read from the file."""
-        for change in changes:
-            if change.action == "bought":
-                self._running_nodes[change.node] = change
-            else:
-                self._running_nodes.pop(change.node, None)
 
     def _update_baseline(self, entry: HistoryLine, last_day: Iterable[HistoryLine]) -> None:
         """Adopt the entry's baseline, or compute one at the first entry that has a node launched by Joinery.
@@ -506,86 +403,3 @@ def _significant_state(entry: HistoryLine) -> tuple[object, ...]:
     """Return the part of an entry whose change is worth a new line. Idle costs are not: they change with every pod."""
     prices = {(share.node_pool, share.capacity_type): (share.nodes, share.price_per_hour) for share in entry.shares}
     return prices, entry.unpriced_nodes, entry.estimated_nodes, entry.troubles, entry.headroom.keys()
-
-
-def _launch_change(
-    snapshot: Snapshot, node: FleetNode, claim: NodeClaim, cycle_logger: CycleLogger, causes: CostCauses
-) -> NodeChange:
-    """Return the record of a NodeClaim's launch."""
-    launch_cause = cycle_logger.launch_cause_of(claim.name)
-    if launch_cause is not None:
-        planned_reason = launch_cause.reason
-        placeholders = launch_cause.placeholders
-        price_shares = launch_cause.shares
-    else:
-        # Another process has launched the node, so this snapshot is the only source.
-        planned_reason = None
-        placeholders = causes.requester_by_placeholder
-        price_shares = causes.launch_shares_of(claim)
-
-    real_pods = [key for key in pods_launched_for(claim) if key not in placeholders]
-    return NodeChange(
-        at=claim.changed_at("Launched") or claim.meta.created_at or snapshot.now,
-        action="bought",
-        node=claim.name,
-        node_pool=node.node_pool,
-        instance_type=node.instance_type,
-        capacity_type=node.capacity_type,
-        price_per_hour=node.price_per_hour or 0,
-        reason=_launch_reason(snapshot, claim, planned_reason, placeholders),
-        pods=tuple(real_pods[:_MAX_PODS_PER_LAUNCH]),
-        launched_for=price_shares,
-        # The provider ID is aws:///ZONE/INSTANCE_ID.
-        instance=(claim.provider_id or "").rpartition("/")[2],
-        is_estimate=bool(snapshot.fallback_price_region),
-    )
-
-
-def _builder_launch_change(snapshot: Snapshot, builder: FleetNode) -> NodeChange:
-    """Return the record of a builder's launch. A builder's name is its instance ID."""
-    return NodeChange(
-        at=builder.created_at or snapshot.now,
-        action="bought",
-        node=builder.name,
-        node_pool=BUILDERS,
-        instance_type=builder.instance_type,
-        capacity_type=builder.capacity_type,
-        price_per_hour=builder.price_per_hour or 0,
-        reason=builder.reason,
-        instance=builder.name,
-        is_estimate=bool(snapshot.fallback_price_region),
-    )
-
-
-def _removal_reason(launch: NodeChange, own_reason: Reason | None, condition_message: str) -> str:
-    """Return why a NodeClaim was removed: this process's reason, or else that of its DisruptionReason condition."""
-    if own_reason is not None:
-        return own_reason.message
-    if condition_message:
-        return condition_message
-    return "its test has ended" if launch.node_pool == TEST_NODES else "its NodeClaim was deleted"
-
-
-def _launch_reason(
-    snapshot: Snapshot, claim: NodeClaim, planned_reason: Reason | None, placeholders: Mapping[PodKey, Placeholder]
-) -> str:
-    """Return a phrase that explains why a NodeClaim was launched.
-
-    If ``planned_reason`` is None, as after a restart, or is only the generic "Provisioned", the phrase is inferred
-    from the snapshot.
-    """
-    if names.ADOPTED_INSTANCE in claim.meta.annotations:
-        return "adopted"
-    if claim.is_test_node:
-        return describe_test_node(ClusterState.of(snapshot), claim)
-    if planned_reason is not None and planned_reason.code != "Provisioned":
-        return planned_reason.message
-
-    replaced_nodes = [
-        other.node_name or other.name for other in snapshot.claims if claim.name in replacement_names_of(other)
-    ]
-    if replaced_nodes:
-        return f"replaces {', '.join(replaced_nodes)}"
-    if pods := pods_launched_for(claim):
-        return f"for {describe_pods(pods, placeholders, 'pod')}"
-    return "its NodePool has a fixed number of replicas"
