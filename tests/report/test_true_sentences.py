@@ -13,7 +13,7 @@ from agent.model.names import PoolName
 from agent.report.costs import cost_text
 from agent.report.costs.optimal_fleet_price import fresh_packing
 from agent.report.plans.explain import pool_text
-from agent.try_node import step_verdicts
+from agent.try_node import step_failures, step_verdicts
 from tests.build import NOW, claim, machine, pod, snapshot
 from tests.report.fleets import drawn, joined
 
@@ -31,7 +31,7 @@ CERTIFICATE = "joinery: phase=certificate\njoinery: waiting for certificate: "
     ],
 )
 def test_try_blames_the_token_and_not_the_approval_when_the_node_may_not_read_it(answer: str, end: str) -> None:
-    failure = step_verdicts.explain_failure(
+    failure = step_failures.explain_failure(
         "join", step_verdicts.ObservedState(LAUNCHED, console=f"{CERTIFICATE}{answer}\n{end}")
     )
     assert failure.cause.endswith(f"from Parameter Store, so it has not requested a certificate: {answer}")
@@ -39,7 +39,7 @@ def test_try_blames_the_token_and_not_the_approval_when_the_node_may_not_read_it
 
 
 def test_try_does_not_blame_the_token_when_the_api_server_times_out() -> None:
-    failure = step_verdicts.explain_failure(
+    failure = step_failures.explain_failure(
         "join", step_verdicts.ObservedState(LAUNCHED, console=f"{CERTIFICATE}URLError timed out\n")
     )
     assert failure.advice.startswith("check that nodes resolve the API server's name and can reach its port")
@@ -53,17 +53,17 @@ def test_try_gives_different_advice_for_quota_and_insufficient_capacity(code: st
     seen = step_verdicts.ObservedState(
         events=[event | {"message": str(error_from_code(code, "no", "ec2:CreateFleet"))}]
     )
-    assert step_verdicts.explain_failure("request", seen).advice.startswith(advice)
+    assert step_failures.explain_failure("request", seen).advice.startswith(advice)
 
 
 def test_try_names_pending_instance_or_deleted_pod_as_the_cause() -> None:
     assert (
         "still pending"
-        in step_verdicts.explain_failure("boot", step_verdicts.ObservedState(LAUNCHED, instance_pending=True)).cause
+        in step_failures.explain_failure("boot", step_verdicts.ObservedState(LAUNCHED, instance_pending=True)).cause
     )
     deleted = step_verdicts.ObservedState(LAUNCHED, pod={"metadata": {}}, pod_gone=True)
     assert step_verdicts.has_failed_permanently(deleted)
-    assert {step_verdicts.explain_failure(step, deleted).cause[:19] for step in ("pod", "dns")} == {
+    assert {step_failures.explain_failure(step, deleted).cause[:19] for step in ("pod", "dns")} == {
         "the pod was deleted"
     }
 
@@ -105,7 +105,7 @@ def test_explain_pool_shows_budget_once_and_only_if_pool_has_nodes() -> None:
 )
 def test_try_suggests_joinery_logs_while_console_output_is_delayed(console: str, end: str) -> None:
     seen = step_verdicts.ObservedState(LAUNCHED, console=console, instance_end=end)
-    advice = step_verdicts.explain_failure("boot", seen).advice
+    advice = step_failures.explain_failure("boot", seen).advice
     assert advice.endswith(f"`joinery logs {seen.instance_id}`")
     assert "amiFamily" not in advice
 
@@ -114,7 +114,7 @@ def test_try_suggests_joinery_logs_while_console_output_is_delayed(console: str,
 def test_try_suspects_the_image_if_the_whole_console_lacks_the_script(console: str, end: str) -> None:
     assert (
         "amiFamily"
-        in step_verdicts.explain_failure(
+        in step_failures.explain_failure(
             "boot", step_verdicts.ObservedState(LAUNCHED, console=console, instance_end=end)
         ).advice
     )

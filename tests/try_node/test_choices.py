@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from agent.model import names
 from agent.model.kubernetes import Node
-from agent.try_node import step_verdicts
+from agent.try_node import step_failures, step_verdicts
 from agent.try_node.next_command import suggest_next_command
 from agent.try_node.peer_and_image_choice import _ranked_images
 from tests.build import NOW, claim, conditions, machine, meta, pool, snapshot
@@ -33,7 +33,7 @@ def test_a_node_without_an_address_is_not_ready() -> None:
     status = {"conditions": [{"type": "Ready", "status": "True"}], "addresses": []}
     seen = step_verdicts.ObservedState(started, node={"spec": {}, "status": status})
     assert step_verdicts.STEPS[step_verdicts.count_done_steps(seen)] == "ready"
-    assert step_verdicts.explain_failure("ready", seen).cause.startswith("the node has no InternalIP address")
+    assert step_failures.explain_failure("ready", seen).cause.startswith("the node has no InternalIP address")
     status["addresses"] = [{"type": "InternalIP", "address": "10.0.0.5"}]
     assert step_verdicts.STEPS[step_verdicts.count_done_steps(seen)] == "pod"
 

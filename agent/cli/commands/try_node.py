@@ -58,12 +58,14 @@ from agent.report.formatting.json_output import API_VERSION, encode_indented_jso
 from agent.report.join_progress import redact_bootstrap_tokens
 from agent.report.plans import snapshot_file
 from agent.settings import Settings, SettingsError
+from agent.try_node.cleanup import CleanupResult
 from agent.try_node.instance_choice import TrialSetupError, cheapest_launch
 from agent.try_node.next_command import suggest_next_command
 from agent.try_node.peer_and_image_choice import select_probe_targets
 from agent.try_node.probe_pods import PROBE_IMAGE
-from agent.try_node.runner import CleanupResult, NodeTrial, StepOutcome
-from agent.try_node.step_verdicts import STEPS, ObservedState, StepFailure
+from agent.try_node.runner import NodeTrial, StepOutcome
+from agent.try_node.step_failures import StepFailure
+from agent.try_node.step_verdicts import STEPS, ObservedState
 
 _DEFAULT_TIMEOUTS: Final = {
     "request": 120,
