@@ -4,7 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from agent.model import names
-from agent.try_node.runner import NodeTrial
+from agent.try_node.cleanup import TrialCleanup
+from agent.try_node.peer_and_image_choice import ProbeTargets
+from agent.try_node.polling import TrialPoller
 from tests.build import claim
 from tests.sim.aws.server import REGION, UBUNTU, ZONE_A, World
 
@@ -21,11 +23,11 @@ def test_only_an_instance_with_the_claims_tag_is_proposed_for_termination(world:
         InstanceType="t3.medium",
         SubnetId=world.subnets[ZONE_A],
     )["Instances"]
-    trial = NodeTrial(None, world.ec2, made, "", "")
-    trial.observed.claim = replace(made, provider_id=f"aws:///{ZONE_A}/{launched['InstanceId']}")
-    trial._read_ec2()
+    poller = TrialPoller(None, world.ec2, made, "", "", lambda _node: ProbeTargets())
+    poller.observed.claim = replace(made, provider_id=f"aws:///{ZONE_A}/{launched['InstanceId']}")
+    poller._read_ec2()
 
-    advice = trial._still_running("EC2 refuses").failure.advice
+    advice = TrialCleanup(None, world.ec2, made.name, "", poller)._still_running("EC2 refuses").failure.advice
 
     assert (f"--region {REGION} --instance-ids {launched['InstanceId']}" in advice) == is_tagged
     assert (launched["InstanceId"] in advice) == is_tagged
