@@ -18,8 +18,8 @@ from agent.manifests import YamlDocument
 from agent.model.names import PodKey
 from agent.model.plan import StateConfigMap
 from agent.settings import Settings, SettingsError, defaults, override
-from agent.snapshot.from_files.document_reader import DocumentIdentity, identify_document
 from agent.snapshot.from_files.hpa_and_keda import apply_autoscalers
+from agent.snapshot.from_files.object_store import DocumentIdentity, identify_document
 from agent.snapshot.pod_templates import scale_workloads
 
 
