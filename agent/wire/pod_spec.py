@@ -1,10 +1,7 @@
 """Decodes the spec of a pod or pod template, and derives from it the facts that ``pods.pod_model`` needs.
 
-The methods of ``WirePodSpec`` cover scheduling constraints, signs of data that would be lost with the node, and memory
-limits. The structs mirror Kubernetes' schema, and their fields are its JSON keys. Every field may be None.
-
-The signs of data are guesses from names, made by ``data_directory_detection`` and ``database_detection``. A false alarm
-blocks the removal of a node, and a miss can lose the data with it.
+The methods of ``WirePodSpec`` cover scheduling constraints, memory limits, mounts and images. The structs mirror
+Kubernetes' schema, and their fields are its JSON keys. Every field may be None.
 
 This code runs for every update of every pod, so it avoids extra function calls and allocations.
 """
@@ -33,15 +30,6 @@ from agent.wire.containers import (
     ResourceRequirements,
     VolumeMount,
 )
-from agent.wire.data_directory_detection import (
-    CACHING_IMAGE,
-    can_host_path_hold_data,
-    can_mount_hold_data,
-    is_named_as_data,
-    is_scratch_host_path,
-    is_scratch_mount,
-)
-from agent.wire.database_detection import find_store_evidence
 from agent.wire.storage import HostPath
 
 _WILDCARD_HOST_IPS: Final = frozenset({None, "", "0.0.0.0", "::"})  # noqa: S104 - only compared, never bound to
@@ -85,6 +73,15 @@ class _Volume(msgspec.Struct, gc=False, rename="camel"):
     iscsi: _NetworkVolume | None = None
     rbd: _NetworkVolume | None = None
     csi: _NetworkVolume | None = None
+
+    def mounts_in(self, containers: Iterable[Container]) -> list[VolumeMount]:
+        """Return the mounts of this volume in these containers."""
+        mounts = []
+        for container in containers:
+            for mount in container.volume_mounts or ():
+                if mount.name == self.name:
+                    mounts.append(mount)
+        return mounts
 
 
 class WireResourceClaim(msgspec.Struct, gc=False, rename="camel"):
@@ -204,75 +201,6 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
                     host_ports.add(HostPort(number, port.protocol or "TCP", address))
         return tuple(sorted(host_ports, key=lambda entry: (entry.port, entry.protocol, entry.address)))
 
-    # Data that would be lost with the node. "Scratch" means caches, logs and other files that may be lost.
-
-    def writable_host_path(self, owner_kind: str) -> str:
-        """Return the first hostPath that the pod may write data to, or "" if there is none."""
-        for host_path, mounts in self._non_system_host_paths():
-            writable_mounts = [mount for mount in mounts if can_mount_hold_data(mount) and not mount.read_only]
-            # A hostPath that no container mounts is not skipped: its own path decides.
-            if mounts and not writable_mounts:
-                continue
-            if not is_scratch_host_path(host_path, writable_mounts):
-                return host_path
-            # For a StatefulSet or a database, even a scratch name counts as data: Kafka's data is in kafka-logs.
-            if owner_kind == "StatefulSet" or find_store_evidence(self.long_running_containers()):
-                return host_path
-        return ""
-
-    def read_only_host_path(self) -> str:
-        """Return the first hostPath that the pod only reads, or "". Even a cache counts, as the pod cannot fill it."""
-        for host_path, mounts in self._non_system_host_paths():
-            if all(mount.read_only for mount in mounts) and any(map(can_mount_hold_data, mounts)):
-                return host_path
-        return ""
-
-    def _non_system_host_paths(self) -> Iterator[tuple[str, list[VolumeMount]]]:
-        """Yield each hostPath outside the node's system directories, with its mounts."""
-        for volume in self.volumes or ():
-            if volume.host_path is not None and can_host_path_hold_data(volume.host_path.data_path):
-                yield volume.host_path.data_path, _mounts_of(volume, self.all_containers())
-
-    def empty_dirs_with_data(self, owner_kind: str) -> dict[str, str]:
-        """Return the emptyDirs that may hold data: a mount path by volume name, or "" for one that is not mounted.
-
-        Most emptyDirs are scratch space. So the result is empty unless the pod belongs to a StatefulSet, or the name or
-        path of one emptyDir suggests data. Then those with neutral names are listed too, because the annotation with
-        which a user allows the loss of a pod's data covers all of them.
-
-        An emptyDir is never listed if it is mounted only as scratch, by init containers, or by caching programs.
-        """
-        if any(volume.persistent_volume_claim is not None for volume in self.volumes or ()):
-            return {}  # a pod with a PersistentVolumeClaim is assumed to keep its data there
-
-        mount_path_by_name: dict[str, str] = {}
-        has_sign_of_data = owner_kind == "StatefulSet"
-        for volume in self.volumes or ():
-            if volume.empty_dir is None or volume.empty_dir.medium:  # with a medium, it is in memory and not on disk
-                continue
-            non_caching_containers = [
-                container
-                for container in self.long_running_containers()
-                if not CACHING_IMAGE.search(container.image or "")
-            ]
-            data_mounts = [mount for mount in _mounts_of(volume, non_caching_containers) if not is_scratch_mount(mount)]
-            if data_mounts:
-                mount_path_by_name[volume.name or ""] = data_mounts[0].mount_path or ""
-                has_sign_of_data = has_sign_of_data or any(map(is_named_as_data, data_mounts))
-            elif not _mounts_of(volume, self.all_containers()):
-                mount_path_by_name[volume.name or ""] = ""
-        return mount_path_by_name if has_sign_of_data else {}
-
-    def writes_to_network_volume(self) -> bool:
-        """Return whether the pod may write to an inline network volume, for which it has no PersistentVolumeClaim."""
-        for volume in self.volumes or ():
-            source = volume.nfs or volume.cephfs or volume.iscsi or volume.rbd or volume.csi
-            if source is None or source.read_only:
-                continue
-            if not all(mount.read_only for mount in _mounts_of(volume, self.all_containers())):
-                return True
-        return False
-
     # Memory limits.
 
     def highest_memory_limit(self, requested_bytes: int) -> tuple[str, int] | None:
@@ -317,7 +245,17 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
                 return latest_at, limit_bytes
         return latest_at, _memory_limit_bytes(self.resources)
 
-    # Other facts.
+    # Mounts and images.
+
+    def writes_to_network_volume(self) -> bool:
+        """Return whether the pod may write to an inline network volume, for which it has no PersistentVolumeClaim."""
+        for volume in self.volumes or ():
+            source = volume.nfs or volume.cephfs or volume.iscsi or volume.rbd or volume.csi
+            if source is None or source.read_only:
+                continue
+            if not all(mount.read_only for mount in volume.mounts_in(self.all_containers())):
+                return True
+        return False
 
     def serves_mounts(self) -> bool:
         """Return whether the pod keeps running to mount file systems for its node, as JuiceFS's mount pods do.
@@ -347,15 +285,6 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
             if container.image_pull_policy == "Never":
                 return container.image or ""
         return ""
-
-
-def _mounts_of(volume: _Volume, containers: Iterable[Container]) -> list[VolumeMount]:
-    mounts = []
-    for container in containers:
-        for mount in container.volume_mounts or ():
-            if mount.name == volume.name:
-                mounts.append(mount)
-    return mounts
 
 
 def _memory_limit_bytes(requirements: ResourceRequirements | None) -> int:
