@@ -8,9 +8,11 @@ so they cannot be renamed. Then a ``*_model`` function or ``model`` method conve
 
 * Start with ``common_fields``: metadata, conditions, taints, quantities and selectors.
 * ``pods`` decodes pods, with the help of ``pod_spec``, ``containers``, ``affinity``, ``pod_resource_requests`` and
-  ``termination_message_filter``. ``database_detection`` and ``data_directory_detection`` guess whether a pod has data.
-* ``nodes_and_other_kinds``, ``pod_disruption_budgets``, ``storage``, ``devices``, ``jobs``, ``pod_groups`` and
-  ``longhorn`` decode the other kinds.
+  ``termination_message_filter``.
+* ``database_detection``, ``host_path_data`` and ``empty_dir_data`` guess whether a pod has data. The last two share
+  ``data_and_scratch_words``.
+* ``nodes``, ``nodeclaims``, ``pod_disruption_budgets``, ``storage``, ``devices``, ``jobs``, ``pod_groups``,
+  ``longhorn`` and ``small_kinds`` decode the other kinds.
 
 Every update of every pod and node passes through this package, so its speed matters.
 """
@@ -30,10 +32,10 @@ from agent.model.kubernetes import (
     VolumeAttachment,
 )
 from agent.model.volumes import AttachLimits, PersistentVolume, PersistentVolumeClaim, StorageClass
-from agent.wire import nodes_and_other_kinds, pod_disruption_budgets, storage
+from agent.wire import nodeclaims, nodes, pod_disruption_budgets, small_kinds, storage
 from agent.wire.common_fields import WireDecodeError, conditions, quantities, taints, with_condition
 from agent.wire.decoder_factory import make_decoder
-from agent.wire.nodes_and_other_kinds import claim_manifest
+from agent.wire.nodeclaims import claim_manifest
 from agent.wire.pods import WirePod, pod_model
 
 __all__ = [
@@ -63,26 +65,24 @@ __all__ = [
 
 # Each of these functions decodes one object's JSON, and raises ``WireDecodeError`` if it is invalid.
 pod: Callable[[bytes | msgspec.Raw], Pod] = make_decoder(WirePod, pod_model)
-node: Callable[[bytes | msgspec.Raw], Node] = make_decoder(
-    nodes_and_other_kinds.WireNode, nodes_and_other_kinds.node_model
-)
+node: Callable[[bytes | msgspec.Raw], Node] = make_decoder(nodes.WireNode, nodes.node_model)
 node_claim: Callable[[bytes | msgspec.Raw], NodeClaim] = make_decoder(
-    nodes_and_other_kinds.WireNodeClaim, nodes_and_other_kinds.node_claim_model
+    nodeclaims.WireNodeClaim, nodeclaims.node_claim_model
 )
 pod_disruption_budget: Callable[[bytes | msgspec.Raw], PodDisruptionBudget] = make_decoder(
     pod_disruption_budgets.WirePdb, pod_disruption_budgets.pdb_model
 )
 daemonset: Callable[[bytes | msgspec.Raw], DaemonSet] = make_decoder(
-    nodes_and_other_kinds.WireDaemonSet, nodes_and_other_kinds.daemonset_model
+    small_kinds.WireDaemonSet, small_kinds.daemonset_model
 )
 volume_attachment: Callable[[bytes | msgspec.Raw], VolumeAttachment] = make_decoder(
-    nodes_and_other_kinds.WireAttachment, nodes_and_other_kinds.attachment_model
+    small_kinds.WireAttachment, small_kinds.attachment_model
 )
 namespace: Callable[[bytes | msgspec.Raw], Namespace] = make_decoder(
-    nodes_and_other_kinds.WireNamespace, nodes_and_other_kinds.namespace_model
+    small_kinds.WireNamespace, small_kinds.namespace_model
 )
 priority_class: Callable[[bytes | msgspec.Raw], PriorityClass] = make_decoder(
-    nodes_and_other_kinds.WirePriorityClass, nodes_and_other_kinds.priority_class_model
+    small_kinds.WirePriorityClass, small_kinds.priority_class_model
 )
 volume: Callable[[bytes | msgspec.Raw], PersistentVolume] = make_decoder(storage.WireVolume, storage.volume_model)
 volume_claim: Callable[[bytes | msgspec.Raw], PersistentVolumeClaim] = make_decoder(
