@@ -5,7 +5,8 @@ come from those models, so they cannot disagree. Invalid input does not raise: t
 as errors or as *notes* (warnings about something that is accepted). Parsed objects, such as a ``NodePool``, have their
 errors in the field ``faults``.
 
-Start with ``yaml_documents``, which splits a file into objects and validates them. The layers, from top to bottom:
+Start with ``yaml_documents``, which splits a file into objects, and ``document_checks``, which validates them. The
+layers, from top to bottom:
 
 * ``generators`` writes the CRDs and reference pages, for `make generate`.
 * ``kinds`` has the models of each kind, and converts them to the values of ``agent.model``.
@@ -16,6 +17,7 @@ The other modules stand alone. ``yaml_writer`` and ``yaml_editor`` write manifes
 the CEL selectors of DRA. ``instance_type_catalog``, ``scheduler_config`` and ``ssh_join_options`` validate other input.
 """
 
+from agent.manifests.document_checks import CheckResult, check_documents
 from agent.manifests.kinds.drift_hashes import HASH_VERSION
 from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
 from agent.manifests.kinds.ec2nodeclass_to_model import (
@@ -31,10 +33,8 @@ from agent.manifests.kinds.nodepool_to_model import parse_node_pool
 from agent.manifests.kinds.shared_conversions import meta_of
 from agent.manifests.yaml_documents import (
     CLUSTER,
-    CheckResult,
     ParsedFile,
     YamlDocument,
-    check_documents,
     load_documents,
 )
 

@@ -7,7 +7,7 @@ Joinery. An *omission*, such as a NodePool without limits, is always a warning.
 Besides NodePools, this checks NodeOverlays' requirements and EC2NodeClasses' kubelet settings. Each finding is a line
 of the form ``path: message``, which callers split at the first ": ".
 
-``yaml_documents`` calls this for files, and the ``*_to_model`` modules for objects in a cluster. The values must have
+``document_checks`` calls this for files, and the ``*_to_model`` modules for objects in a cluster. The values must have
 passed validation, or parsing an amount raises ``QuantityError``.
 """
 
