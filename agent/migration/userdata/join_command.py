@@ -15,10 +15,11 @@ another distribution, such as k3s, is removed. The user gets a *note*, a message
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from agent.manifests.userdata_checks.shell_scripts import has_join_command
+from agent.migration.userdata.join_detection import DirectJoin, JoinDetector, detect_distribution
 from agent.migration.userdata.kubelet_options import KubeletOptions
 from agent.migration.userdata.scripts_and_files import UserDataSource, quote_excerpt
 from agent.migration.userdata.shell_parser import (
@@ -28,7 +29,6 @@ from agent.migration.userdata.shell_parser import (
     Statement,
     apply_edits,
     expand_variables,
-    known_variables,
     mask_substitutions,
 )
 
@@ -50,16 +50,6 @@ _JOIN_ARGUMENTS: Final = (
 )
 _EMPTIED_FILE: Final = "# No longer used: its labels, taints and settings are in the NodePool and the EC2NodeClass.\n"
 """The new content of a file that configured the old join. ``_is_dispensable`` searches for this text."""
-_DISTRIBUTION_PATTERNS: Final = {
-    "Rancher": re.compile(r"system-agent-install\.sh|rancher/rancher-agent|rancher-system-agent"),
-    "k3s": re.compile(r"get\.k3s\.io|/rancher/k3s\b|(^|[\s/])k3s(-agent|-install)?(\.service|\.sh)?(\s|$)|\bK3S_URL="),
-    "RKE2": re.compile(r"get\.rke2\.io|/rancher/rke2\b|(^|[\s/])rke2(-agent|-install)?(\.service|\.sh)?(\s|$)"),
-    "k0s": re.compile(r"get\.k0s\.sh|\bk0s (install|start|worker)|/etc/k0s\b"),
-    "MicroK8s": re.compile(r"\bmicrok8s[ .]join\b"),
-    "kOps": re.compile(r"(^|[\s/])nodeup\s+-"),
-    "EKS": re.compile(r"/etc/eks/bootstrap\.sh|\bnodeadm\b|node\.eks\.aws"),
-}
-"""Each finds a distribution's installer, directory or command: ``get.k3s.io``, ``/etc/k0s``, ``microk8s join``."""
 _EKS_API_GROUP: Final = "node.eks.aws"
 """Occurs in the ``apiVersion`` of EKS's NodeConfig."""
 _REASON_BY_FORBIDDEN_COMMAND: Final = {
@@ -92,33 +82,17 @@ _KEPT_JOIN_FLAGS: Final = ("cri-socket", "ignore-preflight-errors", "patches", "
 """The flags of the old ``kubeadm join`` that the new one gets too."""
 _REPORTED_JOIN_FLAGS: Final = ("control-plane", "discovery-file")
 """The flags that are only recorded, so that ``conversion`` can warn of them."""
-_MAX_WORDS_TO_SUBCOMMAND: Final = 3
-"""``join`` may be this far behind ``kubeadm``, which allows for a global flag as in ``kubeadm -v 5 join``."""
-_SHELLS: Final = frozenset({"sh", "bash", "dash", "source", ".", "eval", "su"})
-"""The programs that run their argument, or their input, as a script."""
-_FILE_WRITERS: Final = frozenset({"aws", "curl", "wget", "scp", "echo", "printf"})
-"""The programs with which a script may download or write a join command."""
 _NO_OP_PROGRAMS: Final = frozenset(
     {"true", ":", "set", "echo", "printf", "sleep", "date", "test", "break", "continue", "return", "exit"}
 )
 """Without a redirection, these leave nothing behind on the node."""
 
 
-def detect_distribution(text: str) -> str:
-    """Return the name of the distribution, such as k3s or EKS, that the text sets up; "" for kubeadm or none."""
-    for name, pattern in _DISTRIBUTION_PATTERNS.items():
-        if pattern.search(text):
-            return name
-    return ""
-
-
 class JoinRewriter:
     """Rewrites the scripts and files of one userData so that the node joins with Joinery's token.
 
-    Call ``rewrite`` once for each source. Only then are the public attributes and ``join_script`` complete. Most
-    methods, including those that return an edit or a bool, also add to ``notes`` and ``kubelet``.
-
-    A *direct* join is a plain ``kubeadm join`` command. An *indirect* one is in a string, a variable or a download.
+    Call ``rewrite`` once for each source. Only then are the public attributes and ``join_script`` complete.
+    ``join_detection`` says what a statement is. The methods here act on that, and add to ``notes`` and ``kubelet``.
     """
 
     def __init__(self, sources: Sequence[UserDataSource]) -> None:
@@ -126,17 +100,10 @@ class JoinRewriter:
         all_sources: list[UserDataSource] = []
         for source in sources:
             all_sources += source.with_here_documents()
-        scripts = [source.script for source in all_sources if source.script is not None]
-        self._variables = known_variables(scripts)
-        self._statements: list[Statement] = []
-        for script in scripts:
-            self._statements += script.statements
-        self._file_origins = " ".join(source.origin for source in all_sources)
-        """Contains the path of every file that the userData writes itself."""
-        self._has_direct_join = any(self._is_direct_join(statement) for statement in self._statements)
+        self._joins = JoinDetector(all_sources)
         self._mentions_kubeadm = any(_mentions_kubeadm(source) for source in all_sources)
 
-        self.kubelet = KubeletOptions(self._variables)
+        self.kubelet = KubeletOptions(self._joins.variables)
         """The labels, taints and kubelet settings that have been found."""
         self.notes: list[str] = []
         self.has_found_join = False
@@ -185,11 +152,21 @@ class JoinRewriter:
                 self._record_other_distribution(location, distribution)
                 edits.append(_replace_statement(statement, "true"))
                 removed_lines += lines
-            elif edit := self._join_edit(source, statement) or self._disabling_edit(statement, location):
+                continue
+
+            edit = self._rewrite_statement(source, statement)
+            if edit is not None:
                 edits.append(edit)
                 handled_lines += lines
-            elif _runs_kubeadm(statement) or self._read_inline_configuration(statement, location):
+            elif _runs_kubeadm(statement):
                 handled_lines += lines
+            else:
+                were_read = [
+                    self.kubelet.read_configuration(body, location) for body in _inline_configurations(statement)
+                ]
+                if any(were_read):
+                    self._has_join_configuration = True
+                    handled_lines += lines
         self.kubelet.read_flags(source, handled_lines, removed_lines)
 
         if not script.is_readable:
@@ -240,37 +217,17 @@ class JoinRewriter:
             self._has_join_configuration = True
         return self.kubelet.read_configuration(source.text, source.location())
 
-    def _read_inline_configuration(self, statement: Statement, location: str) -> bool:
-        """Collect the settings from a kubeadm or kubelet configuration that is passed to a command such as ``echo``.
-
-        Returns whether the statement has such a configuration and it could be read.
-        """
-        has_configuration = False
-        for command in statement.commands:
-            for word in command.words:
-                if not _CONFIGURATION_KIND.search(word):
-                    continue
-                # The word may have escaped line breaks, as for printf, or be a whole command, as for sh -c.
-                body = _HERE_DOCUMENT_IN_STRING.sub(r"\2", word.replace("\\n", "\n"))
-                if self.kubelet.read_configuration(body, location):
-                    has_configuration = True
-                    self._has_join_configuration = True
-        return has_configuration
-
-    def _join_edit(self, source: UserDataSource, statement: Statement) -> ScriptEdit | None:
-        """Return the edit that replaces a statement's join command, or None if the statement does not join the node."""
-        for command in statement.commands:
-            kubeadm_index = self._kubeadm_join_index(command)
-            if kubeadm_index is not None:
-                return self._rewrite_kubeadm_join(source, statement, command, kubeadm_index)
-        if not statement.is_assignment and self._joins_indirectly(statement):
+    def _rewrite_statement(self, source: UserDataSource, statement: Statement) -> ScriptEdit | None:
+        """Return the edit for a statement that joins the node or must not run, or None for any other statement."""
+        if join := self._joins.find_direct_join(statement):
+            return self._rewrite_kubeadm_join(source, statement, join)
+        if self._joins.is_indirect_join(statement):
             return self._rewrite_indirect_join(source, statement)
-        return None
+        return self._disable_if_forbidden(statement, source.location(statement.line))
 
-    def _rewrite_kubeadm_join(
-        self, source: UserDataSource, statement: Statement, command: SimpleCommand, kubeadm_index: int
-    ) -> ScriptEdit:
+    def _rewrite_kubeadm_join(self, source: UserDataSource, statement: Statement, join: DirectJoin) -> ScriptEdit:
         """Return the edit that gives a ``kubeadm join`` Joinery's token, or that disables it if it cannot get one."""
+        command, kubeadm_index = join
         location = source.location(statement.line)
         self._read_join_flags(command.words[kubeadm_index:], location)
         if not source.gets_token:
@@ -284,7 +241,7 @@ class JoinRewriter:
         return ScriptEdit(command.starts[kubeadm_index], command.end, f"{program} {self._join_arguments()}")
 
     def _rewrite_indirect_join(self, source: UserDataSource, statement: Statement) -> ScriptEdit:
-        """Return the edit that replaces a whole statement for which ``_joins_indirectly`` is true."""
+        """Return the edit that replaces a whole statement whose join is in a string, a variable or a download."""
         self.has_found_join = True
         # If the userData never mentions kubeadm, that may not be installed yet when this statement runs.
         if self._mentions_kubeadm and source.gets_token:
@@ -303,74 +260,12 @@ class JoinRewriter:
         )
         return _replace_statement(statement, replacement)
 
-    def _is_direct_join(self, statement: Statement) -> bool:
-        return any(self._kubeadm_join_index(command) is not None for command in statement.commands)
-
-    def _kubeadm_join_index(self, command: SimpleCommand) -> int | None:
-        """Return the index of the word ``kubeadm`` if the command is a ``kubeadm join``, else None.
-
-        The word may follow a wrapper such as ``retry``.
-        """
-        if command.program in {"echo", "printf", "logger"}:
-            return None
-        words = [expand_variables(word, self._variables) for word in command.words]
-        for index, word in enumerate(words):
-            if word.rpartition("/")[2] == "kubeadm":
-                arguments = " ".join(words[index + 1 :]).split()  # a variable may have expanded to several words
-                if "join" in arguments[:_MAX_WORDS_TO_SUBCOMMAND]:
-                    return index
-        return None
-
-    def _joins_indirectly(self, statement: Statement) -> bool:
-        """Return whether a statement runs a join command that is in a string, in a variable or in a downloaded file."""
-        for command in statement.commands:
-            is_shell = command.program in _SHELLS
-            if is_shell and has_join_command(expand_variables(statement.text, self._variables)):
-                return True  # bash -c "kubeadm join ..."
-            # What follows is guesswork, which is not needed if the userData has a plain ``kubeadm join``.
-            if not self._has_direct_join and self._seems_to_run_join(statement, command, is_shell=is_shell):
-                return True
-        return False
-
-    def _seems_to_run_join(self, statement: Statement, command: SimpleCommand, *, is_shell: bool) -> bool:
-        """Guess whether a command such as ``bash /tmp/join.sh`` or ``$JOIN_COMMAND`` joins the node."""
-        runs_variable_or_file = re.search(r"^\$|^`|/", command.words[0])  # $COMMAND, `command` or a path
-        if not is_shell and not runs_variable_or_file:
-            return False
-        words = command.words[1:] if is_shell else command.words
-        target = next((word for word in words if not word.startswith("-")), None)
-        if target is None:  # the shell reads its input, as in: curl https://example.com/join | bash
-            return re.search("(?i)join", statement.text) is not None
-        return self._may_contain_join(target)
-
-    def _may_contain_join(self, target: str) -> bool:
-        """Guess whether a variable or file contains a join command.
-
-        It does if the word "join" is in its name, or in a command that assigns or downloads it.
-        """
-        is_variable = re.fullmatch(r"\$\{?\w+\}?", target)  # $NAME or ${NAME}
-        name = target.strip("${}") if is_variable else target.rpartition("/")[2]
-        if not name or name in self._file_origins:
-            return False  # a file that the userData contains is rewritten as a source of its own
-
-        is_command_substitution = "(" in target
-        texts = [target if is_command_substitution else name]
-        # Finds NAME=..., "> /tmp/NAME", "-o /tmp/NAME" and "s3://bucket/key /tmp/NAME".
-        fills_target = re.compile(rf"\b{re.escape(name)}=|(>|-[oO]|s3://\S+) *\S*{re.escape(name)}\b")
-        for statement in self._statements:
-            may_fill = statement.is_assignment or any(
-                command.program in _FILE_WRITERS for command in statement.commands
-            )
-            if may_fill and fills_target.search(statement.text):
-                texts.append(statement.text)
-        return any("join" in text.lower() for text in texts)
-
     def _read_join_flags(self, words: Sequence[str], location: str) -> None:
         """Record the relevant flags of an old ``kubeadm join``.
 
         Adds a note if the command has ``--config`` but no JoinConfiguration was found.
         """
-        text, restore = mask_substitutions(expand_variables(" ".join(words), self._variables))
+        text, restore = mask_substitutions(expand_variables(" ".join(words), self._joins.variables))
         for name, value in _FLAG_AND_VALUE.findall(text):
             if name in _KEPT_JOIN_FLAGS or name in _REPORTED_JOIN_FLAGS:
                 self.kubelet.join_flags[name] = restore(value)
@@ -388,7 +283,7 @@ class JoinRewriter:
                 arguments += f' --{name}="{value}"'
         return arguments
 
-    def _disabling_edit(self, statement: Statement, location: str) -> ScriptEdit | None:
+    def _disable_if_forbidden(self, statement: Statement, location: str) -> ScriptEdit | None:
         """Return an edit that replaces the statement by ``true`` if it must not run on Joinery's nodes, else None.
 
         Also collects the labels and taints that the statement sets with kubectl.
@@ -431,6 +326,15 @@ class JoinRewriter:
             "Joinery runs get a token. The node joins after these scripts finish, so move anything that must follow "
             "the join to the end of the last script"
         )
+
+
+def _inline_configurations(statement: Statement) -> Iterator[str]:
+    """Yield each kubeadm or kubelet configuration that is passed to a command such as ``echo``."""
+    for command in statement.commands:
+        for word in command.words:
+            if _CONFIGURATION_KIND.search(word):
+                # The word may have escaped line breaks, as for printf, or be a whole command, as for sh -c.
+                yield _HERE_DOCUMENT_IN_STRING.sub(r"\2", word.replace("\\n", "\n"))
 
 
 def _reasons_to_forbid(command: SimpleCommand) -> list[str]:
