@@ -5,6 +5,9 @@ and taints that a NodePool has to know. Start reading at ``conversion``, which s
 files (``scripts_and_files``, ``shell_parser``) and passes each through these steps:
 
 1. ``secret_redaction`` removes the secrets, with the help of ``secret_names`` and ``random_literals``.
-2. ``join_command`` makes ``kubeadm join`` use Joinery's token.
+2. ``join_command`` makes ``kubeadm join`` use Joinery's token. ``join_detection`` finds that command.
 3. Along the way, ``kubelet_options`` collects the labels, taints and kubelet settings.
+
+Each format has a module: ``cloud_init_parts`` and ``ignition_config``, which both apply a ``transform``, and
+``bottlerocket_settings``.
 """

@@ -11,63 +11,34 @@ They are then redacted and rewritten together, and the second pass puts each new
 A *note* is a message for the user about what was changed, or what they have to check.
 """
 
-import base64
 import dataclasses
-import json
 import re
-import shlex
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
-from urllib.parse import quote, unquote_to_bytes
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
 import msgspec
 
-from agent.join.userdata_formats import format_toml
 from agent.manifests.userdata_checks import cloud_init
-from agent.manifests.userdata_checks.bottlerocket import read_settings
 from agent.manifests.userdata_checks.cloud_init import (
-    BOOTHOOK,
-    CLOUD_CONFIG,
-    HOST_NAME_KEYS,
-    NODE_CONFIG,
     SCRIPT,
     MimePart,
 )
 from agent.manifests.userdata_checks.shell_scripts import REMOVED_SECRET
-from agent.manifests.userdata_checks.userdata import read_ignition
-from agent.manifests.yaml_writer import dump_manifest
+from agent.migration.userdata.bottlerocket_settings import convert_bottlerocket
+from agent.migration.userdata.cloud_init_parts import transform_cloud_init
+from agent.migration.userdata.ignition_config import transform_ignition
 from agent.migration.userdata.join_command import (
     FRESH_TOKEN_PHRASE,
-    NODE_NAME_REASON,
     JoinRewriter,
-    detect_distribution,
 )
+from agent.migration.userdata.join_detection import detect_distribution
 from agent.migration.userdata.kubelet_options import KubeletOptions
-from agent.migration.userdata.scripts_and_files import UserDataSource, quote_excerpt
+from agent.migration.userdata.scripts_and_files import UserDataSource
 from agent.migration.userdata.secret_redaction import SecretRedactor
+from agent.migration.userdata.transform import Transform
 
-_JINJA_HEADER: Final = "## template: jinja\n"
-"""With this first line, cloud-init renders a part as a Jinja template before it uses it."""
 _IGNITION: Final = "Ignition"
 """The name of that format. It also serves as the content type of the single part that such userData has."""
-_PUBLIC_BINARY_SUFFIXES: Final = (".gpg", ".crt", ".cer")
-"""The binary files that are not secret: the keys of package repositories, and certificates."""
-_PASSIVE_CLOUD_CONFIG_KEYS: Final = frozenset({"merge_how", "merge_type", "output"})
-"""A cloud-config that has only these keys does nothing to the node."""
-_BOTTLEROCKET_JOIN_SETTINGS: Final = frozenset(
-    {
-        *("api-server", "authentication-mode", "bootstrap-token", "cloud-provider", "cluster-certificate"),
-        *("cluster-name", "hostname-override", "hostname-override-source", "provider-id"),
-    }
-)
-"""The keys of Bottlerocket's ``settings.kubernetes`` that Joinery sets itself."""
-_BOTTLEROCKET_FLAG_TABLES: Final = {
-    "node-labels": "=",
-    "kube-reserved": "=",
-    "system-reserved": "=",
-    "eviction-hard": "<",
-}
-"""Maps each Bottlerocket table that is a kubelet flag to the flag's separator between key and value."""
 _NOTE_BY_PATTERN: Final = {
     # apt-get install -y kubelet, also across continued lines
     r"\b(apt|apt-get|dnf|yum)\b(.|\\\n)*\binstall\b(.|\\\n)*\bkubelet\b": (
@@ -100,23 +71,6 @@ class ImportedUserData(msgspec.Struct, frozen=True):
     """The old userData with its scripts and files, used to guess the operating system. It contains secrets."""
 
 
-class _Transform(msgspec.Struct):
-    """What one pass of ``_transform_parts`` does to the pieces of userData, in any format.
-
-    Both passes must call ``rewrite_source`` with equal sources, whatever the other fields are. The second pass looks
-    them up, and raises ``KeyError`` for a source that the first has not seen.
-    """
-
-    rewrite_source: Callable[[UserDataSource], str]
-    """Returns the new text of a script or file."""
-    rewrite_settings: Callable[[dict[str, Any]], dict[str, Any]]
-    """Returns a new mapping for the structured settings: everything that is neither a script nor a file."""
-    runcmd_as_script: bool = False
-    """Whether a cloud-config's ``runcmd`` becomes a script of its own. Only a script gets Joinery's token."""
-    notes: list[str] = []
-    """Collects the notes of this pass."""
-
-
 def import_user_data(user_data: str) -> ImportedUserData:
     """Convert a group's userData for an EC2NodeClass. Raises ``InvalidUserData`` if it cannot be read.
 
@@ -136,7 +90,7 @@ def import_user_data(user_data: str) -> ImportedUserData:
     new_texts = {source: rewriter.rewrite(redacted) for source, redacted in redacted_sources.items()}
 
     # The second pass. If no source has changed, ``runcmd`` has no join that needs the token, and can stay where it is.
-    transform = _Transform(
+    transform = Transform(
         rewrite_source=lambda source: new_texts[source],
         rewrite_settings=redactor.values,
         runcmd_as_script=any(source.text != new_text for source, new_text in new_texts.items()),
@@ -162,6 +116,22 @@ def import_user_data(user_data: str) -> ImportedUserData:
     return ImportedUserData(new_user_data, rewriter.kubelet, tuple(notes), old_text=f"{text}\n{all_source_text}")
 
 
+def _import_bottlerocket(text: str) -> ImportedUserData:
+    converted = convert_bottlerocket(text)
+    notes = []
+    if converted.removed_names:
+        notes.append(f"left out of userData, because Joinery sets it: {', '.join(converted.removed_names)}")
+    notes += _kubelet_notes(converted.kubelet)
+    notes += _secret_notes((), converted.text)
+    return ImportedUserData(converted.text, converted.kubelet, tuple(notes), old_text=text)
+
+
+def _transform_parts(text: str, transform: Transform) -> list[MimePart]:
+    if cloud_init.format_of(text) == _IGNITION:
+        return [MimePart(_IGNITION, transform_ignition(text, transform))]
+    return transform_cloud_init(text, transform)
+
+
 def _collect_sources(text: str) -> list[UserDataSource]:
     """Return all scripts and files of userData. This is the first pass, whose result and notes are discarded."""
     sources: list[UserDataSource] = []
@@ -170,7 +140,7 @@ def _collect_sources(text: str) -> list[UserDataSource]:
         sources.append(source)
         return source.text
 
-    _transform_parts(text, _Transform(rewrite_source=collect, rewrite_settings=dict))  # dict only copies
+    _transform_parts(text, Transform(rewrite_source=collect, rewrite_settings=dict))  # dict only copies
     return sources
 
 
@@ -240,284 +210,3 @@ def _secret_notes(redacted_sources: Iterable[UserDataSource], new_text: str) -> 
         f"userData contained secrets{location_list}, which are not printed. Replace each {REMOVED_SECRET}, preferably "
         "with a command that fetches the secret at boot"
     )
-
-
-def _transform_parts(text: str, transform: _Transform) -> list[MimePart]:
-    """Split userData into its parts, transform each, and return those that remain. Scripts come last."""
-    if cloud_init.format_of(text) == _IGNITION:
-        return [MimePart(_IGNITION, _transform_ignition(text, transform))]
-
-    old_parts = cloud_init.split_mime_parts(text)
-    parts: list[MimePart] = []
-    scripts: list[MimePart] = []
-    runcmd_scripts: list[MimePart] = []
-    for number, part in enumerate(old_parts, 1):
-        name = "userData" if len(old_parts) == 1 else f"part {number} of userData"
-        body = part.text.removeprefix(_JINJA_HEADER).lstrip()
-        is_boothook = part.content_type == BOOTHOOK
-        if part.content_type == CLOUD_CONFIG or body.startswith("#cloud-config\n"):
-            config, runcmd_script = _transform_cloud_config(part.text, transform)
-            if config:
-                parts.append(MimePart("text/jinja2" if config.startswith(_JINJA_HEADER) else CLOUD_CONFIG, config))
-            if runcmd_script:
-                runcmd_scripts.append(MimePart(SCRIPT, runcmd_script))
-        elif part.content_type == SCRIPT or (body.startswith("#!") and not is_boothook):
-            script = _replace_jinja(body, transform.notes) if part.text.startswith(_JINJA_HEADER) else part.text
-            scripts.append(MimePart(SCRIPT, transform.rewrite_source(UserDataSource(name, script, gets_token=True))))
-        else:
-            # A boothook is a shell script. The origin "bootcmd" tells ``UserDataSource`` to parse it as one.
-            new_text = transform.rewrite_source(
-                UserDataSource(name, part.text, origin="bootcmd" if is_boothook else "")
-            )
-            if part.content_type != NODE_CONFIG:  # EKS's NodeConfig is only read for its kubelet options
-                parts.append(MimePart(part.content_type, new_text))
-    return parts + scripts + runcmd_scripts  # cloud-init runs runcmd after the scripts
-
-
-def _transform_cloud_config(text: str, transform: _Transform) -> tuple[str, str]:
-    """Transform a cloud-config, and return ``(cloud-config, script)``.
-
-    The script is empty unless ``transform.runcmd_as_script`` is set, which moves the runcmd section there. The
-    cloud-config is empty if nothing useful remains in it.
-    """
-    old_config = cloud_init.parse_cloud_config(text)
-    is_jinja = text.startswith(_JINJA_HEADER)
-    source_lists = {
-        key: old_config[key] for key in ("write_files", "bootcmd", "runcmd") if isinstance(old_config.get(key), list)
-    }
-    reason_by_dropped_key = dict.fromkeys(HOST_NAME_KEYS, NODE_NAME_REASON)
-    reason_by_dropped_key["swap"] = "the kubelet does not start with swap"
-    settings = {}
-    for key, value in old_config.items():
-        if key in reason_by_dropped_key:
-            transform.notes.append(f"{key} of the cloud-config is left out, because {reason_by_dropped_key[key]}")
-        elif key not in source_lists:
-            settings[key] = value
-    config = transform.rewrite_settings(settings)
-
-    if files := [_transform_file_entry(entry, transform) for entry in source_lists.get("write_files", ())]:
-        config["write_files"] = [entry for entry in files if entry is not None]
-    for number, entry in enumerate(source_lists.get("bootcmd", ()), 1):
-        old_command = _command_line(entry)
-        new_command = transform.rewrite_source(UserDataSource(f"bootcmd {number}", old_command, origin="bootcmd"))
-        config.setdefault("bootcmd", []).append(entry if new_command == old_command else new_command)
-    script = ""
-    if "runcmd" in source_lists:
-        # This must also run if runcmd stays as it is, because the first pass has to collect it as a source.
-        runcmd_script = _transform_runcmd(source_lists["runcmd"], transform, is_jinja=is_jinja)
-        if transform.runcmd_as_script:
-            script = runcmd_script
-        else:
-            config["runcmd"] = source_lists["runcmd"]
-
-    # The parsed configuration lacks the comments, which may have secrets too.
-    has_no_secrets = transform.rewrite_settings({"text": text}) == {"text": text}
-    if config == old_config and has_no_secrets:
-        return text, script  # with its comments and formatting
-    return _format_cloud_config(config, is_jinja=is_jinja), script
-
-
-def _transform_runcmd(entries: Iterable[object], transform: _Transform, *, is_jinja: bool) -> str:
-    """Return the entries of ``runcmd`` as one transformed script."""
-    commands = "".join(f"{_command_line(entry)}\n" for entry in entries)
-    if is_jinja:
-        commands = _replace_jinja(commands, transform.notes)
-    # The added #! line is line 0, so that notes count from the user's first command.
-    return transform.rewrite_source(UserDataSource("runcmd", f"#!/bin/sh\n{commands}", gets_token=True, first_line=0))
-
-
-def _format_cloud_config(config: Mapping[str, Any], *, is_jinja: bool) -> str:
-    """Return the text of a cloud-config, or "" if it would do nothing."""
-    config = {key: value for key, value in config.items() if value != []}
-    if config.keys() <= _PASSIVE_CLOUD_CONFIG_KEYS:
-        return ""
-    body = f"#cloud-config\n{dump_manifest(config)}"
-    still_has_jinja = is_jinja and re.search(r"\{[{%]", body)  # {{ or {%
-    return _JINJA_HEADER + body if still_has_jinja else body
-
-
-def _transform_file_entry(entry: Any, transform: _Transform) -> Any:  # noqa: ANN401 - any YAML value
-    """Return the transformed entry of ``write_files``, or None if the file must not be written."""
-    if not isinstance(entry, dict):
-        return entry
-    path = str(entry.get("path", ""))
-    if path == "/etc/hostname":
-        transform.notes.append(f"{path} is left out, because {NODE_NAME_REASON}")
-        return None
-
-    old_text = _cloud_config_file_text(entry)
-    if old_text is not None:
-        new_text = transform.rewrite_source(UserDataSource(path, old_text, origin=path))
-    elif path.endswith(_PUBLIC_BINARY_SUFFIXES):
-        return entry
-    else:
-        new_text = REMOVED_SECRET  # a binary file cannot be searched, and may be a key store or a keytab
-    if new_text == old_text:
-        return entry
-    return {key: value for key, value in entry.items() if key != "encoding"} | {"content": new_text}
-
-
-def _cloud_config_file_text(entry: Mapping[str, Any]) -> str | None:
-    """Return the decoded content of an entry of ``write_files``, or None if it is binary."""
-    content = entry.get("content") or ""
-    if isinstance(content, bytes):  # YAML's !!binary, which may still be gzip
-        return cloud_init.decode_base64_text(base64.b64encode(content).decode())
-    text = str(content)
-    is_encoded = entry.get("encoding", "text/plain") != "text/plain"
-    return cloud_init.decode_base64_text(text) if is_encoded and text.isascii() else text
-
-
-def _command_line(entry: object) -> str:
-    """Return an entry of ``runcmd`` or ``bootcmd``, which is a string or a list of arguments, as a shell command."""
-    return shlex.join(map(str, entry)) if isinstance(entry, list) else str(entry).rstrip("\n")
-
-
-def _replace_jinja(script: str, notes: list[str]) -> str:
-    """Return the script with each Jinja variable, such as ``{{ v1.region }}``, as ``$(cloud-init query v1.region)``.
-
-    The new script is no longer rendered by cloud-init. So each line that still contains Jinja gets a note.
-    """
-    new_lines = []
-    for line in script.split("\n"):
-        new_line = line
-        if "'" not in line:  # within single quotes, the shell would not run the command
-            new_line = re.sub(r"\{\{ *([\w.]+) *\}\}", r"$(cloud-init query \1)", line)
-        if jinja := re.search(r"\{[{%][^}]*\}*", new_line):  # {{ ... }} or {% ... %}
-            notes.append(f"cloud-init no longer fills in {quote_excerpt(jinja[0])}; use the command cloud-init query")
-        new_lines.append(new_line)
-    return "\n".join(new_lines)
-
-
-def _transform_ignition(text: str, transform: _Transform) -> str:
-    """Return an Ignition configuration with its files, systemd units and settings transformed."""
-    old_config = read_ignition(text)
-    config = read_ignition(text)  # a second copy, which is edited in place
-    for file in _mappings_in(config.get("storage"), "files"):
-        path = str(file.get("path"))
-        if path == "/etc/hostname":
-            transform.notes.append(f"{path} is left out, because {NODE_NAME_REASON}")
-            config["storage"]["files"].remove(file)  # safe, because the loop is over a copy of the list
-            continue
-        for resource in _ignition_resources(file):
-            _transform_ignition_resource(path, resource, transform)
-
-    for unit in _mappings_in(config.get("systemd"), "units"):
-        for unit_file in (unit, *_mappings_in(unit, "dropins")):
-            if unit_file.get("contents"):
-                source = UserDataSource(str(unit_file.get("name")), str(unit_file["contents"]))
-                unit_file["contents"] = transform.rewrite_source(source)
-    new_config = transform.rewrite_settings(config)  # unlike in a cloud-config, this sees the files again
-    _restore_public_binaries(config, new_config)
-    return text if new_config == old_config else json.dumps(new_config, indent=2) + "\n"
-
-
-def _ignition_resources(file: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the mappings that give an Ignition file its content: ``contents``, and the entries of ``append``."""
-    return [_table(file, "contents"), *_mappings_in(file, "append")]
-
-
-def _transform_ignition_resource(path: str, resource: dict[str, Any], transform: _Transform) -> None:
-    """Transform the content of an Ignition file in place."""
-    old_text = _ignition_resource_text(resource)
-    if old_text is not None:
-        new_text = transform.rewrite_source(UserDataSource(path, old_text, origin=path))
-    elif path.endswith(_PUBLIC_BINARY_SUFFIXES):
-        return
-    else:
-        new_text = REMOVED_SECRET  # a binary file cannot be searched, and may be a key store or a keytab
-    if new_text != old_text:
-        resource.clear()  # ``compression`` and ``verification`` describe the old content
-        resource["source"] = f"data:,{quote(new_text)}"
-
-
-def _ignition_resource_text(resource: Mapping[str, Any]) -> str | None:
-    """Return the decoded and decompressed content. Returns None if it is binary, and "" if not in a ``data:`` URL."""
-    header, _, payload = str(resource.get("source") or "").partition(",")
-    if not header.startswith("data:"):
-        return ""
-    data = unquote_to_bytes(payload)
-    is_base64 = header.endswith(";base64") and data.isascii()
-    base64_data = data if is_base64 else base64.b64encode(data)  # only so that the next call can decompress it
-    return cloud_init.decode_base64_text(base64_data.decode())
-
-
-def _restore_public_binaries(config: Mapping[str, Any], redacted_config: Mapping[str, Any]) -> None:
-    """Copy the public binary files into ``redacted_config``, where their base64 was taken for a random secret."""
-    files = _mappings_in(config.get("storage"), "files")
-    redacted_files = _mappings_in(redacted_config.get("storage"), "files")
-    for file, redacted_file in zip(files, redacted_files, strict=True):
-        if not str(file.get("path")).endswith(_PUBLIC_BINARY_SUFFIXES):
-            continue
-        for resource, redacted in zip(_ignition_resources(file), _ignition_resources(redacted_file), strict=True):
-            if _ignition_resource_text(resource) is None:
-                redacted["source"] = resource["source"]
-
-
-def _mappings_in(section: object, key: str) -> list[dict[str, Any]]:
-    """Return a new list of the mappings in the list ``section[key]``; empty if there is no such list."""
-    entries = section.get(key) if isinstance(section, dict) else None
-    return [entry for entry in entries if isinstance(entry, dict)] if isinstance(entries, list) else []
-
-
-def _table(section: object, key: str) -> dict[str, Any]:
-    """Return the mapping ``section[key]`` itself, not a copy, or an empty one if there is no such mapping."""
-    table = section.get(key) if isinstance(section, dict) else None
-    return table if isinstance(table, dict) else {}
-
-
-def _import_bottlerocket(text: str) -> ImportedUserData:
-    """Convert Bottlerocket's TOML userData: extract the kubelet's options, and remove the join and any secrets."""
-    settings = read_settings(text)["settings"]
-    kubelet = _pop_bottlerocket_kubelet_options(settings.get("kubernetes", {}))
-    removed_names = _pop_bottlerocket_join_settings(settings)
-
-    non_empty_settings = {name: value for name, value in settings.items() if value != {}}
-    new_settings = SecretRedactor(text, is_foreign=False).values(non_empty_settings)
-    new_text = format_toml({"settings": new_settings}) if new_settings else ""
-    notes = []
-    if removed_names:
-        notes.append(f"left out of userData, because Joinery sets it: {', '.join(removed_names)}")
-    notes += _kubelet_notes(kubelet)
-    notes += _secret_notes((), new_text)
-    return ImportedUserData(new_text, kubelet, tuple(notes), old_text=text)
-
-
-def _pop_bottlerocket_kubelet_options(kubernetes: dict[str, Any]) -> KubeletOptions:
-    """Remove the labels, taints and capacity settings from ``settings.kubernetes``, and return them.
-
-    Each is rewritten as the kubelet flag that it stands for, so that ``KubeletOptions`` can parse it.
-    """
-    kubelet = KubeletOptions()
-    location = "settings.kubernetes"
-    for flag, separator in _BOTTLEROCKET_FLAG_TABLES.items():
-        if table := kubernetes.pop(flag, None):
-            kubelet.add_flag(flag, ",".join(f"{key}{separator}{value}" for key, value in table.items()), location)
-    if "max-pods" in kubernetes:
-        kubelet.add_flag("max-pods", str(kubernetes.pop("max-pods")), location)
-    for key, one_or_many in _table(kubernetes, "node-taints").items():
-        values = one_or_many if isinstance(one_or_many, list) else [one_or_many]
-        for value_and_effect in values:
-            kubelet.add_flag("register-with-taints", f"{key}={value_and_effect}", location)
-    kubernetes.pop("node-taints", None)
-    return kubelet
-
-
-def _pop_bottlerocket_join_settings(settings: dict[str, Any]) -> list[str]:
-    """Remove the settings and the bootstrap containers that join or name the node, and return their names."""
-    containers = _table(settings, "bootstrap-containers")
-    joining_containers = []
-    for name in containers:
-        script = cloud_init.whole_text(str(_table(containers, name).get("user-data", "")))
-        if "bootstrap-token" in script:
-            joining_containers.append(name)
-
-    removed_names = []
-    for table, names in (
-        (settings.get("kubernetes", {}), _BOTTLEROCKET_JOIN_SETTINGS),
-        (containers, joining_containers),
-        (settings.get("network", {}), ["hostname"]),
-    ):
-        for name in sorted(names):
-            if table.pop(name, None) is not None:
-                removed_names.append(name)
-    return removed_names
