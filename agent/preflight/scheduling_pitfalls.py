@@ -44,7 +44,7 @@ def check_manifest_notes(context: CheckContext) -> Iterator[Finding]:
     for kind, manifests in (("NodePool", context.pools), ("EC2NodeClass", context.classes)):
         for manifest in manifests:
             for note in manifest.notes:
-                # ``node_security.check_hop_limits`` covers this note. Its wording is in ``ineffective_fields``.
+                # ``imds_access.check_hop_limits`` covers this note. Its wording is in ``ineffective_fields``.
                 if "HopLimit" not in note:
                     yield NoteFinding("manifests", "ok", f"{kind} {manifest.meta.name}: {note}")
 

@@ -47,7 +47,7 @@ def _blocks_imds(worker: ExistingWorker) -> bool:
 def find_workers_where_driver_needs_imds(context: CheckContext) -> list[ExistingWorker]:
     """Return the fixed nodes that run the driver without hostNetwork, and whose Node lacks something that it reads.
 
-    The driver may still work there through IMDS. ``node_security`` asks this before it advises blocking IMDS.
+    The driver may still work there through IMDS. ``imds_access`` asks this before it advises blocking IMDS.
     """
     driver_pods = (pod for pod in context.pods if pod.runs("aws-ebs-csi-driver") and not pod.has_host_network)
     node_names = {pod.model.node_name for pod in driver_pods}

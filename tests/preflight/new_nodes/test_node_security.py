@@ -12,7 +12,7 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.preflight import CheckContext
-from agent.preflight.new_nodes import node_admission, node_security
+from agent.preflight.new_nodes import imds_access, kubelet_restrictions, node_admission, role_trust
 from agent.settings import Settings
 from tests.kube.apiserver import ApiServer
 from tests.preflight.nodepool_readiness_helpers import FACTS, with_class
@@ -58,7 +58,9 @@ def test_every_api_server_is_judged_by_its_own_flags(site: CheckContext, cluster
     for name, (flags, _) in servers.items():
         api_server(cluster, name, flags)
 
-    assert [f.level for f in node_security.check_node_restriction(site)] == [level for _, level in servers.values()]
+    assert [f.level for f in kubelet_restrictions.check_node_restriction(site)] == [
+        level for _, level in servers.values()
+    ]
 
 
 @pytest.mark.parametrize(
@@ -77,7 +79,7 @@ def test_without_api_server_pods_the_kubeadm_configuration_is_checked(
     text = yaml.safe_dump({"apiServer": {"extraArgs": extra}})
     cluster.put(api_paths.config_maps("kube-system", "kubeadm-config"), {"data": {"ClusterConfiguration": text}})
 
-    assert [f.level for f in node_security.check_node_restriction(site)] == [level]
+    assert [f.level for f in kubelet_restrictions.check_node_restriction(site)] == [level]
 
 
 @pytest.mark.parametrize(
@@ -92,7 +94,7 @@ def test_without_api_server_pods_the_kubeadm_configuration_is_checked(
     ],
 )
 def test_other_principals_that_can_assume_a_role_are_found(statement: dict[str, Any], others: list[str]) -> None:
-    assert node_security.other_principals({"Statement": statement}) == others
+    assert role_trust.other_principals({"Statement": statement}) == others
 
 
 @pytest.mark.parametrize(("more", "level"), [([], "ok"), ([EC2 | {"Principal": {"AWS": ACCOUNT}}], "warn")])
@@ -100,7 +102,7 @@ def test_the_trust_policy_of_a_classs_role_is_read_from_iam(more: list[object], 
     policy = json.dumps({"Version": "2012-10-17", "Statement": [EC2, *more]})
     site.session.client("iam").update_assume_role_policy(RoleName="joinery-node", PolicyDocument=policy)
 
-    [found] = node_security.check_trust_policies(with_class(site))
+    [found] = role_trust.check_trust_policies(with_class(site))
 
     assert (found.level, "joinery-node" in found.message, ACCOUNT in found.message) == (level, True, bool(more))
 
@@ -111,7 +113,7 @@ def test_without_iam_the_trust_policy_is_unknown_and_profile_roles_is_suggested(
     with_class(site)
     world.server.fault("GetInstanceProfile", code="Unavailable", status=400, times=-1)
 
-    assert [f.level for f in node_security.check_trust_policies(site)] == ["unknown"]
+    assert [f.level for f in role_trust.check_trust_policies(site)] == ["unknown"]
     assert "profileRoles: {karpenter-node-profile: ROLE}" in next(node_admission.check_admission(site)).fix
 
 
@@ -121,7 +123,7 @@ def test_without_iam_the_trust_policy_is_unknown_and_profile_roles_is_suggested(
 def test_a_class_whose_pods_reach_the_node_role_is_named(
     options: dict[str, object], level: str, site: CheckContext
 ) -> None:
-    assert [f.level for f in node_security.check_hop_limits(with_class(site, metadataOptions=options))] == [level]
+    assert [f.level for f in imds_access.check_hop_limits(with_class(site, metadataOptions=options))] == [level]
 
 
 @pytest.mark.parametrize("by_terraform", [True, False])
@@ -141,7 +143,7 @@ def test_control_plane_whose_pods_have_the_daemons_permissions_is_reported(
     )["Instances"][0]["InstanceId"]
     vars(site).update(caller={"Arn": f"arn:aws:sts::1:assumed-role/cp/{'somebody' if by_terraform else name}"})
 
-    [found] = node_security.check_hop_limits(with_class(site))
+    [found] = imds_access.check_hop_limits(with_class(site))
 
     assert found.message == f"instance {name} has the hop limit 2: every pod there has the daemon's AWS permissions"
     assert f"--instance-id {name}" in found.fix
