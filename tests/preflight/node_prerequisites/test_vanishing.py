@@ -15,7 +15,8 @@ GROUP, SUBNET = "sg-0123456789abcdef0", "subnet-0123456789abcdef0"
 
 
 def problems(cluster, name):
-    return [finding for finding in dict(CHECKS)[name](cluster.site()) if finding.level != "ok"]
+    run = {check.name: check.run for check in CHECKS}[name]
+    return [finding for finding in run(cluster.site()) if finding.level != "ok"]
 
 
 def test_a_class_is_not_ready_while_its_key_pair_is_missing(world, tmp_path):

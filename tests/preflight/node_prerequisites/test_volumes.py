@@ -21,7 +21,8 @@ CONTROLLER = {"pod": "ebs-csi-controller", "image": IMAGE, "optional_key": True}
 
 
 def warnings(cluster, name):
-    return [finding for finding in dict(CHECKS)[name](cluster.site()) if finding.level != "ok"]
+    run = {check.name: check.run for check in CHECKS}[name]
+    return [finding for finding in run(cluster.site()) if finding.level != "ok"]
 
 
 def run(cluster, fix):
