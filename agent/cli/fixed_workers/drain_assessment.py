@@ -29,7 +29,7 @@ from agent.model.kubernetes import Node
 from agent.model.plan import Plan, Snapshot
 from agent.model.reasons import pluralize
 from agent.model.user_messages import Instruction, UserMessage, split_into_instructions
-from agent.report.costs.advice_text import format_monthly
+from agent.report.costs.shared_phrases import format_monthly
 from agent.report.status.document_builder import build_status_document
 from agent.report.status_document import StatusDocument
 

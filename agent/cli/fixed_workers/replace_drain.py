@@ -20,8 +20,8 @@ from agent.model.kubernetes import Node
 from agent.model.plan import Snapshot
 from agent.model.reasons import pluralize
 from agent.model.user_messages import shell_quote
-from agent.report.costs.advice_text import format_monthly
 from agent.report.costs.fixed_worker_comparison import summarize_launches
+from agent.report.costs.shared_phrases import format_monthly
 from agent.report.problems import missing_leader
 from agent.report.status.pending_pods import describe_scheduling_failure
 

@@ -43,7 +43,7 @@ from agent.model.kubernetes import Pod
 from agent.model.plan import Snapshot
 from agent.model.reasons import pluralize
 from agent.model.user_messages import shell_quote
-from agent.report.costs.advice_text import format_monthly
+from agent.report.costs.shared_phrases import format_monthly
 from agent.report.formatting.json_output import Json, nano_usd_to_dollars
 
 MAX_NODES_FOR_FORECAST: Final = 100

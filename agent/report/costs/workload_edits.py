@@ -26,8 +26,8 @@ from agent.model.commands import Command
 from agent.model.plan import Snapshot
 from agent.model.reasons import pluralize
 from agent.model.user_messages import wrap_message
-from agent.report.costs.advice_text import WIDTH
 from agent.report.costs.deploying_tools import detect_deploying_tool
+from agent.report.costs.shared_phrases import WIDTH
 from agent.snapshot.services_and_controllers import is_metrics_port
 
 Manifest = Mapping[str, Any]

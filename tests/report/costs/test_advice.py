@@ -21,7 +21,7 @@ from agent.model import names
 from agent.model.kubernetes import ClosedWindow, DisruptionBudget, Service, Taint
 from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import Requirement
-from agent.report.costs import advice_json, advice_text, step_script
+from agent.report.costs import advice_json, advice_text, shared_phrases, step_script
 from tests.build import ZONE_A, ZONE_C, amounts, meta, pool
 from tests.docs.pages import ROOT, Page
 from tests.report.costs.advice_helpers import LIKE_WORKERS, MEDIUM, Team, own_report, replica, screen_of, steps
@@ -100,7 +100,7 @@ def test_a_node_that_is_being_terminated_is_not_among_the_workers_that_remain():
     ending = replace(ending, meta=replace(ending.meta, deleted_at=report.snapshot.now))
     report = replace(report, snapshot=replace(report.snapshot, claims=(ending, staying)))
 
-    assert advice_text.describe_remaining_workers(report, report.advice.first) == "You would then have 1 worker."
+    assert shared_phrases.describe_remaining_workers(report, report.advice.first) == "You would then have 1 worker."
 
 
 def test_no_savings_are_predicted_for_nodes_that_joinery_would_not_replace():
