@@ -19,12 +19,12 @@ import msgspec
 from agent import wire
 from agent.aws.errors import AwsError, Denied, translate_errors
 from agent.aws.session import AwsSession
-from agent.core.state.local_volumes import find_local_data
+from agent.core.state.local_data_sources import find_local_data
 from agent.join.existing_workers import MAX_FILTER_VALUES, ExistingWorker, read_unmanaged_nodes, to_existing_worker
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.installation.object_kinds import Manifest, list_items, list_raw_items
 from agent.kube.list_objects import read_disposable_marks
+from agent.kube.raw_objects import Manifest, list_items, list_raw_items
 from agent.migration.aws_response_models import Description, MissingDescription
 from agent.migration.load_balancers import (
     LoadBalancerMemberships,
@@ -43,10 +43,10 @@ class FixedWorker(msgspec.Struct, frozen=True):
     """A worker that Joinery did not launch, as Kubernetes and AWS describe it."""
 
     worker: ExistingWorker
-    """A summary of the Node and its instance. ``worker.node`` is the Node's name."""
+    """A summary of the Node and its instance."""
     node: Manifest
     instance: Description
-    """EC2's description. If AWS was not asked, it is a stub, which ``worker_import`` knows by the missing ImageId."""
+    """EC2's description. If AWS was not asked, it is a stub: see ``is_described_by_ec2``."""
     image: Description | None
     """None if its image no longer exists, or was not read."""
     disks: dict[str, Description]
@@ -58,6 +58,16 @@ class FixedWorker(msgspec.Struct, frozen=True):
     """A description of a pod's ReadWriteOnce volume, which would follow the pod to another node; empty if none."""
     pods: Sequence[Pod] = ()
     """Its pods that would need another node if it were removed."""
+
+    @property
+    def name(self) -> str:
+        """The name of its Node."""
+        return self.worker.node
+
+    @property
+    def is_described_by_ec2(self) -> bool:
+        """False in a preview without AWS, where ``instance`` has little more than a type and an architecture."""
+        return "ImageId" in self.instance
 
 
 class WorkerInventory(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ from agent.aws.errors import Denied, NoCredentials
 from agent.aws.nodeclass_resolution import ResolvedClass, has_key_pair
 from agent.core.lifecycle import failing_pools
 from agent.core.state.backoffs import BackoffKind, of_kind
-from agent.kube.installation.object_kinds import uid_of_cluster
+from agent.kube.raw_objects import uid_of_cluster
 from agent.kube.state_configmap import read_state_configmap
 from agent.manifests import ParsedNodeClass
 from agent.model import names
@@ -28,8 +28,8 @@ from agent.preflight.account.first_launch_dry_run import dry_run_finding, dry_ru
 from agent.preflight.account.suggested_iam_statements import baking_statements
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import CallerFinding, Finding, FindingSummary, Level, NoteFinding
-from agent.report.problems.detection import FIRST_POOL_ADVICE
 from agent.report.problems.expiring_dependencies import selector_not_found_problem
+from agent.report.problems.new_nodes import FIRST_POOL_ADVICE
 
 if TYPE_CHECKING:
     from types_boto3_ec2.type_defs import TagTypeDef

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent import wire
-from agent.aws.bundled_instance_types import bundled_price_table
+from agent.aws.price_table import bundled_price_table
 from agent.core.decide import decide
 from agent.core.state.node_health import UNHEALTHY
 from agent.daemon.watches import read_watched
@@ -20,7 +20,7 @@ from agent.report.serving.metrics import Metrics
 from agent.report.serving.status_page import render_status_page
 from agent.report.serving.webhook import format_problems_post
 from agent.report.status.document_builder import build_status_document
-from agent.report.status_document import problems_needing_attention, status_and_headline
+from agent.report.status_problems import problems_needing_attention, status_and_headline
 from agent.snapshot.builder import build_snapshot
 from tests.kube.apihttp import merged
 from tests.virtual.models.api_server import NODES, PODS, path_of
@@ -45,7 +45,7 @@ class Frozen:
             c.install(LOGS, *(App(f"web{n}", 1, 1200, 1500) for n in range(nodes)))
             c.run(20 * MINUTE)
             process = c.world.processes[-1]
-            seen, plan = process.journal.last()
+            seen, plan = process.cycle_logger.last()
             self.base = replace(seen, in_process_state=plan.in_process_state, provision=True)
             self.objects = {"nodes": c.cluster.items(NODES), "pods": c.cluster.items(PODS)}
             self._cache = process.cache

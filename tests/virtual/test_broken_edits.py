@@ -7,7 +7,7 @@ import pytest
 from agent.model import names
 from agent.model.kubernetes import Condition
 from agent.report.serving.metrics import Metrics
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.daemon.faults.playing import HOUR, cluster, launched, ours
 from tests.virtual.baking import edit_class
 from tests.virtual.checks.history import Evicted
@@ -49,7 +49,7 @@ def test_broken_user_data_is_a_problem_from_the_first_failed_join_until_it_is_fi
         world.run(600)
         assert problems(world) == {"JoinFailed"}
         daemon = world.processes[-1]
-        metrics = Metrics("joinery", lambda: (*daemon.journal.last(), daemon.status())).text()
+        metrics = Metrics("joinery", lambda: (*daemon.cycle_logger.last(), daemon.status())).text()
         assert b'failed_joins{nodepool="worker-scalable"} 0' not in metrics
 
         world.components.joining = working_join

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.aws.bundled_instance_types import bundled_price_table
+from agent.aws.price_table import bundled_price_table
 from agent.cli.fixed_workers.full_node_taint_status import wait_for_full_node_taints, with_taint_status
 from agent.cli.fixed_workers.instances_and_usage import measure_cluster_usage
 from agent.cli.printing import print_messages
@@ -29,7 +29,7 @@ from agent.model.kubernetes import Node
 from agent.model.plan import Plan, Snapshot
 from agent.model.reasons import pluralize
 from agent.model.user_messages import Instruction, UserMessage, split_into_instructions
-from agent.report.costs.advice_text import format_monthly
+from agent.report.costs.shared_phrases import format_monthly
 from agent.report.status.document_builder import build_status_document
 from agent.report.status_document import StatusDocument
 

@@ -14,18 +14,16 @@ from agent.core.draining import single_replica_blockers, single_replica_hand_ove
 from agent.core.draining.eviction_order import tolerates_drain_taint
 from agent.core.draining.workloads.awaited_replacements import find_unready_replacement
 from agent.core.draining.workloads.downtime_causes import DowntimeCause
+from agent.core.draining.workloads.replica_roles import is_serving_replica
 from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node, nodes_out_of_reach
-from agent.core.draining.workloads.workload_replicas import is_serving_replica, replicas_of, why_tied_together
+from agent.core.draining.workloads.tied_pods import why_tied_together
+from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.lifecycle.volume_drivers import why_volumes_block_drain
+from agent.core.scheduling.eviction_rules import find_pdbs_of, find_violated_pdb, pods_counted_by_pdbs
 from agent.core.scheduling.node_fit import pod_fits_node
-from agent.core.scheduling.pod_classification import (
-    find_pdbs_of,
-    find_violated_pdb,
-    is_reschedulable,
-    pods_counted_by_pdbs,
-)
+from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.state.cluster import ClusterState
-from agent.core.state.node_disruptions import maintenance_at
+from agent.core.state.disruption_times import maintenance_at
 from agent.model.kubernetes import Pod
 
 

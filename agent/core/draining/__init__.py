@@ -3,7 +3,7 @@
 Each cycle decides a drain's next step anew from the snapshot. A rule that wants a pod or a node to wait returns a
 ``DrainBlocker``, which says what for.
 
-Start with ``termination``, which takes a deleted NodeClaim from the taint to the instance's termination.
+Start with the subpackage ``termination``, which takes a deleted NodeClaim from the taint to the instance's termination.
 ``fixed_workers`` does the same for a node that Joinery did not launch. Both call ``drain_steps``, which combines:
 
 * ``eviction_order``, ``next_evictions``: the basic types, which pods must be evicted, and in which order.
@@ -12,8 +12,10 @@ Start with ``termination``, which takes a deleted NodeClaim from the taint to th
 * ``single_replica_*``, ``hand_over_obstacles``: workloads with one pod.
 * ``failing_replacement_pods``: replacement pods that do not start.
 * ``database_standbys``, ``databases_at_closing``, ``longhorn_turns``, ``disk_retention``: data.
-* ``load_balancer_draining``, ``target_group_membership``: traffic.
+* The subpackage ``load_balancers``, and ``target_group_membership``: traffic.
 * ``deadlines``: when waiting must end. ``delay_warnings``, ``pod_delays``: what the user is told meanwhile.
+
+Other packages ask ``drain_cancellation`` whether to cancel a drain, and ``waiting_drains`` whether one only waits.
 
 Pods are also evicted from nodes that are not being removed: see ``dead_nodes``, and for nodes that run out of memory
 ``out_of_memory_pods``, ``full_node_taints``, ``untainted_full_workers`` and ``memory_leaks``.

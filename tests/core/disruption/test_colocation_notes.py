@@ -6,7 +6,7 @@ import shlex
 import pytest
 from msgspec.structs import replace
 
-from agent.aws.bundled_instance_types import bundled_price_table
+from agent.aws.price_table import bundled_price_table
 from agent.core.decide import decide
 from agent.core.disruption.colocation_notes import workload_notes
 from agent.core.state.cluster import ClusterState
@@ -16,7 +16,7 @@ from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import Requirement, TopologySpread
 from agent.report.status.document_builder import build_status_document
 from agent.report.status.status_text import Screen, format_status
-from agent.report.status_document import problems_needing_attention
+from agent.report.status_problems import problems_needing_attention
 from tests.build import NOW, meta
 from tests.core.disruption.replica_separation_helpers import (
     HAND_OVER,
