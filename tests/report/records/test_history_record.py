@@ -85,7 +85,7 @@ def test_the_history_says_when_why_for_whom_and_for_how_much(tmp_path: Path) -> 
     asked = ["--record", str(tmp_path / "h"), "--since", "2026-11-25T00:00:00Z"]
     lines = CliRunner().invoke(command, asked).stdout.splitlines()
     assert lines[1].split() == [
-        *("11-25", "11:50:00", "bought", "workers-1", "i-00000000000000001", "workers", "on-demand", "t3.large"),
+        *("11-25", "11:50:00", "launched", "workers-1", "i-00000000000000001", "workers", "on-demand", "t3.large"),
         *("$0.104/h", "$0.104/h"),
         *["its", "NodePool", "has", "a", "fixed", "number", "of", "replicas"],
     ]
