@@ -34,7 +34,7 @@ _ALERT_CONDITIONS: Final = {
         "A drain has lasted over 30 minutes, and Joinery reports a stuck drain."
     ),
     "max by (workload) (joinery_cost_jump_dollars_per_hour)": (
-        "The hourly cost is over twice its eight-day peak, and at least $2 above it."
+        "The hourly cost is over twice that of the most expensive hour in eight days, and at least $2 above it."
     ),
     "max(joinery_paused) == 1": "`joinery pause` is in effect.",
 }

@@ -64,7 +64,8 @@ class EC2NodeClassSpec(SpecModel):
     bake: Boolean | None = None
     """Joinery only. Whether to build a *baked image*: an AMI with containerd and the kubelet preinstalled, so that
     nodes start faster. Requires `bakeImages: true` in Joinery's settings. Default: `true`, unless you select your own
-    AMI, call `kubeadm join` yourself, or allow only nodes above $1 per hour. Changing it replaces no nodes."""
+    AMI, call `kubeadm join` yourself, or allow only nodes above $1 per hour. Flatcar, Bottlerocket and `Custom` are
+    never baked. Changing this field replaces no nodes."""
     subnet_selector_terms: tuple[SubnetSelectorTerm, ...] = Field(min_length=1, max_length=MAX_TERMS)
     """Subnets to launch in. In each zone, Joinery uses the one with the most free addresses."""
     security_group_selector_terms: tuple[SecurityGroupSelectorTerm, ...] = Field(min_length=1, max_length=MAX_TERMS)

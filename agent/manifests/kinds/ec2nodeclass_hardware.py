@@ -80,7 +80,7 @@ class Ebs(SpecModel):
     volume_size: Annotated[str, Matching(_VOLUME_SIZE_PATTERN, _VOLUME_SIZE_NOUN, unit="Gi")] | None = None
     """Size, such as `40Gi`, rounded up to whole GiB. Required without `snapshotID`."""
     volume_type: VolumeType | None = None
-    """EBS volume type. Default: the account's default."""
+    """EBS volume type. Default: the AMI's type for this device, or else EC2's default."""
 
     RULES = (
         CrossFieldRule(

@@ -112,7 +112,7 @@ class TemplateSpec(SpecModel):
     node_class_ref: NodeClassRef
     """The EC2NodeClass that configures the instances."""
     requirements: tuple[PoolRequirement, ...] = Field(max_length=100)
-    """Conditions on labels that every new node must meet. An empty list allows everything, including Spot instances."""
+    """Conditions on labels that every new node must meet. An empty list is valid, and allows Spot instances."""
     taints: tuple[Taint, ...] = Field(default=(), max_length=100)
     """Permanent taints of the nodes."""
     startup_taints: tuple[Taint, ...] = Field(default=(), max_length=100)
