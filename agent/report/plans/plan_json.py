@@ -100,7 +100,7 @@ def _disruption_json(action_id: int, action: DisruptNode) -> Json:
         "reason": action.reason.code,
         "replacements": action.replacements,
         "savings": nano_usd_to_dollars(action.savings_nano_usd),
-        "graceful": action.graceful,
+        "graceful": True,  # only the drain finds out whether a node is dead, and then skips the pods' grace periods
         "message": action.reason.message,
     }
 
