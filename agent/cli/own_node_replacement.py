@@ -80,8 +80,8 @@ def _rejection_reason(cluster: ClusterState, claim: NodeClaim | None, node: Node
     if claim is None or pool is None:
         missing_kind = "NodeClaim" if claim is None else "NodePool"
         return (
-            f"it has no {missing_kind}, so nothing could replace it; "
-            f"see: `joinery explain node/{shell_quote(node.name)}`"
+            f"it has no {missing_kind}, so Joinery cannot launch a replacement node; see: `joinery explain "
+            f"node/{shell_quote(node.name)}`"
         )
 
     candidate = as_candidate(cluster, claim, node, pool)

@@ -154,7 +154,7 @@ def test_symlink_is_kept_and_its_target_is_edited(script_for, path, tmp_path):
     ("content", "cause"),
     [
         (TEXT.replace('"on-demand"', '"${CAPACITY_TYPE}"').encode(), "their values differ from the cluster's"),
-        (CLASS.encode(), "it lacks the fields to change"),
+        (CLASS.encode(), "the file lacks the fields to change"),
         (TEXT.encode("utf-16"), "it is not UTF-8"),
         (TEXT.replace("    name: workers", "\tname: workers").encode(), "it is not a valid manifest file"),
         (TEXT.replace('["on-demand"]}', '&types ["on-demand"]}\n            other: *types').encode(), "anchors"),

@@ -71,12 +71,12 @@ def test_replace_is_rejected_if_the_pods_would_run_out_of_memory_elsewhere(serve
 
 def test_memory_usage_that_fits_or_is_unreadable_only_causes_a_warning(server: ApiServer, tmp_path: Path) -> None:
     unread = replace(tmp_path, "--dry-run", "a")
-    assert "the memory that pods use is not known" in unread.stderr
+    assert "the pods' memory usage is not known" in unread.stderr
     assert "warn: 1 pod requests no memory (default/prometheus)" in unread.stderr
 
     serve_kubelets(server, "5.24288e+08")
     fitting = replace(tmp_path, "--dry-run", "a")
-    assert "uses more memory than it requests, but the daemon does not know the actual usage" in " ".join(
+    assert "uses more memory than it requests, but the Joinery daemon cannot see that usage" in " ".join(
         fitting.stderr.split()
     )
     assert (unread.exit_code, fitting.exit_code) == (0, 0)

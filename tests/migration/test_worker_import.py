@@ -286,7 +286,7 @@ def test_nodeclass_gets_the_target_groups_that_no_controller_manages(cluster: Cl
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ((), "there is no worker from which to generate a new NodePool"),
+        ((), "there is no worker from which to generate a new NodePool; write the NodePool yourself"),
         (("nobody",), "there is no node nobody"),
         (("control-plane",), "node control-plane is a control-plane node; name a worker"),
         (("metal",), "no running instance in ap-northeast-2 has the provider ID or address of node metal"),

@@ -74,14 +74,17 @@ def _memory_request_warnings(snapshot: Snapshot, node_names: Collection[str], us
     advice = "set the requests that this command recommends: `joinery workloads`"
     with_unknown_excess = [pod.key for pod in pods if pod.key in unknown_to_daemon]
     if with_unknown_excess:
-        problem = f"{describe_low_requests(with_unknown_excess)}, but the daemon does not know the actual usage"
+        problem = (
+            f"{describe_low_requests(with_unknown_excess)}, but the Joinery daemon cannot see that usage, so new "
+            "nodes could be too small"
+        )
         yield f"{problem}; let metrics-server measure them, or {advice}"
 
     with_known_excess = [pod.key for pod in pods if pod.unrequested_memory_bytes and pod.key not in unknown_to_daemon]
     if with_known_excess:
         yield (
-            f"{describe_low_requests(with_known_excess)}, "
-            f"and kube-scheduler may put too many such pods together; {advice}"
+            f"{describe_low_requests(with_known_excess)}, so kube-scheduler, which counts only requests, could put "
+            f"too many of these pods on one node; {advice}"
         )
 
 

@@ -68,7 +68,14 @@ def wait_for_full_node_taints(
     if not snapshot.pools or _no_leader_message(api, settings_file):
         return snapshot  # no taint would ever come
 
-    show_notes([f"waiting for the daemon to taint the full workers: {', '.join(sorted(expected))}"])
+    show_notes(
+        [
+            (
+                "waiting for the daemon to taint the workers whose memory is full, so that moved pods avoid them: "
+                f"{', '.join(sorted(expected))}"
+            )
+        ]
+    )
     deadline = time.monotonic() + _TAINT_TIMEOUT_SECONDS
     tainted = _read_tainted_nodes(api)
     while not expected.issubset(tainted) and time.monotonic() < deadline:

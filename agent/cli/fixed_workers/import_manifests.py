@@ -49,7 +49,10 @@ _CREDENTIALS_ADVICE: Final = (
     "role is not enough. Set AWS_PROFILE, or run the command on your own computer"
 )
 _COMMENT_WIDTH: Final = 100
-_NO_WORKER: Final = "there is no worker from which to generate a new NodePool"
+_NO_WORKER: Final = (
+    "there is no worker from which to generate a new NodePool; write the NodePool yourself, based on "
+    "examples/general.yaml"
+)
 
 
 def load_import_settings(
@@ -68,7 +71,7 @@ def load_import_settings(
         installed = load_settings_if_any(settings_file, kubeconfig)
         if installed is None and not (cluster and region):
             raise click.UsageError(
-                f"there is no {settings_file} here, and no copy in the cluster; add --cluster and --region"
+                f"Joinery's settings are neither in {settings_file} nor in the cluster; add --cluster and --region"
             )
         values = installed.model_dump(mode="json", by_alias=True, exclude_unset=True) if installed else {}
         return parse(values | overrides, "the options")
@@ -167,7 +170,8 @@ class WorkerImport:
         class_needs = list(context.class_needs(self.notes))
         if not class_needs:
             raise MissingDescription(
-                "there is no worker from which to generate a NodePool, and no EC2NodeClass that can launch nodes"
+                "there is no worker from which to generate a NodePool, and no EC2NodeClass that can launch nodes, so "
+                "the IAM policies cannot be generated; write both objects yourself, based on examples/general.yaml"
             )
         roles = roles_with_policies(context.session, self.settings, class_needs, self._inventory)
         self.notes += shared_role_warnings(roles)

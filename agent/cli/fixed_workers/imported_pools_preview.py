@@ -128,7 +128,12 @@ def _preview_from_labels(snapshot: Snapshot, api: KubeApi, region: str) -> Impor
     region = region or infer_region_from_names(list_items(api, api_paths.nodes()), api.server)
     if not region:
         show_notes(
-            [f"the region is not known, so prices are those of {load_bundled_catalog().region}; set it with --region"]
+            [
+                (
+                    f"the AWS region is not known, so prices are those of {load_bundled_catalog().region}; set "
+                    "your region with --region"
+                )
+            ]
         )
     zone_labels = (node.meta.labels.get(names.ZONE) for node in snapshot.nodes)
     zones = {Zone(label) for label in zone_labels if label}
@@ -151,8 +156,8 @@ def _build_preview(
         show_notes(
             [
                 (
-                    "ignoring what the kubelets of new nodes would reserve, because the cluster's kubelet "
-                    f"configuration cannot be read: {error}"
+                    "this estimate ignores the CPU and memory that the kubelet reserves on new nodes, because the "
+                    f"cluster's kubelet configuration cannot be read: {error}"
                 )
             ]
         )

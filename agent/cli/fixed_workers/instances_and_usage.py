@@ -77,7 +77,14 @@ def list_idle_workloads(api: KubeApi) -> list[IdleWorkload]:
     try:
         workloads.extend(read_idle_workloads(api))  # unlike list(), this keeps what was yielded before an error
     except KubeError as error:
-        show_notes([f"cannot check whether a workload that currently has no pods needs one of these nodes: {error}"])
+        show_notes(
+            [
+                (
+                    "cannot check whether a workload that currently has no pods, such as a CronJob, needs one of these "
+                    f"nodes: {error}"
+                )
+            ]
+        )
     return workloads
 
 
@@ -122,12 +129,15 @@ def measure_pod_usage(
     from_kubelets = measure_pods_via_kubelets(api, unmeasured, reason)
     note = ""
     if not from_kubelets.pods or from_kubelets.note:
-        note = f"{reason}, and a kubelet does not respond, so some usage is unknown; to see why: `joinery check`"
+        note = (
+            f"{reason}, and a kubelet does not respond, so the CPU and memory usage of some pods is unknown; to see "
+            "why: `joinery check`"
+        )
     elif missing := [node.name for node in unmeasured if _should_have_metrics(node, snapshot.now)]:
         # This command has the numbers now, but the daemon uses only the metrics API.
         note = (
-            f"{describe_missing_metrics(missing)}, so the daemon does not know the usage there; "
-            "to see why: `joinery check`"
+            f"{describe_missing_metrics(missing)}, so the daemon does not know the memory usage of the pods there; to "
+            "see why: `joinery check`"
         )
     return PodUsageReading(
         from_kubelets.pods | usage.pods, has_metrics_api=True, note=note, cpu=from_kubelets.cpu | usage.cpu
@@ -149,7 +159,9 @@ def measure_cluster_usage(api: KubeApi, snapshot: Snapshot) -> tuple[MeasuredUsa
     except NotFound:
         pass  # the metrics API serves pods, but not nodes
     except KubeError as error:
-        show_notes([f"cannot read the memory usage of the nodes' system processes: {error}"])
+        show_notes(
+            [f"cannot read the memory usage of the nodes' system processes, so this estimate leaves it out: {error}"]
+        )
 
     bytes_by_pod = usage.pods | snapshot.used_memory  # where both have a pod, the snapshot's reading wins
     return MeasuredUsage.of(bytes_by_pod, bytes_by_node, usage.cpu), usage.has_metrics_api

@@ -75,8 +75,8 @@ def _unschedulable_error(prediction: ReplacementForecast, nodes: Sequence[Node])
     reason = describe_scheduling_failure(example)
     if started_names := [node.name for node in nodes if is_being_replaced(node)]:
         state = (
-            f"An earlier run is still in effect for {' '.join(started_names)}. "
-            f"To roll back: `joinery replace --undo {shell_quote(*started_names)}`"
+            f"An earlier run of joinery replace is still in effect for {' '.join(started_names)}. To roll back: "
+            f"`joinery replace --undo {shell_quote(*started_names)}`"
         )
     else:
         state = "Nothing was changed"

@@ -78,7 +78,8 @@ class DaemonHost:
             host = _choose_host(git_directory, kubeconfig)
         if host is None:
             raise click.ClickException(
-                f"this command needs the daemon's files, but no host in {git_directory}/ provides them"
+                "this command needs the daemon's history files, but could not read them over SSH from any host in "
+                f"{git_directory}/hosts; check your SSH access, or run the command with sudo on a control plane node"
             )
         # Only the cluster's name, the region and ``observe_record`` are the host's. All other settings are defaults.
         self._destination, self._settings = host

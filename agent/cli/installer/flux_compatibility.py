@@ -56,11 +56,14 @@ def _delete_old_sourceignore(directory: GitDirectory, notes: list[str]) -> None:
     ignore_text = ignore_path.read_text(encoding="utf-8", errors="replace")
     if ignore_text == _OUR_SOURCEIGNORE:
         ignore_path.unlink()
-        notes.append(f"{ignore_path} was deleted, because it turned off Flux's default exclusions; commit that too")
+        notes.append(
+            f"{ignore_path} was deleted, because it turned off Flux's default exclusions; commit the deletion to Git"
+        )
     elif f"/{SETTINGS_FILE}" in ignore_text.splitlines():
         notes.append(
-            f"{ignore_path} was edited, so it is not deleted; its line /{SETTINGS_FILE} is no longer needed, and any "
-            "pattern in that file turns off Flux's default exclusions"
+            f"{ignore_path} was edited, so Joinery did not delete it; the line /{SETTINGS_FILE} is no longer needed, "
+            "and any pattern in that file turns off Flux's default exclusions, so delete the file unless you need "
+            "its other lines"
         )
 
 

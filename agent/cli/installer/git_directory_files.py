@@ -58,8 +58,9 @@ def check_same_cluster(directory: Path, cluster_uid: str) -> None:
     """Raise ``ClickException`` if the directory's settings were written for another cluster."""
     if _is_for_other_cluster(directory, cluster_uid):
         raise click.ClickException(
-            f"{directory / SETTINGS_FILE} belongs to a different cluster than your kubeconfig. Switch "
-            "the context, or use --folder. If you have rebuilt that cluster, delete the file's cluster-uid line"
+            f"{directory / SETTINGS_FILE} belongs to a different cluster than your kubeconfig. Switch the kubectl "
+            "context, or specify this cluster's directory with --folder. If you have rebuilt that cluster, delete "
+            "the file's cluster-uid line"
         )
 
 

@@ -123,4 +123,7 @@ def _describe_removal(
     for crd in delete_crds:
         yield f"  the cluster: {crd}, with all of its objects"
     for node in control_plane.omitted_nodes:
-        yield f"Control plane node {node} is not included. If it has Joinery, specify it too."
+        yield (
+            f"Control plane node {node} is not included. If Joinery is installed there, add the node's USER@HOST to "
+            "this command."
+        )

@@ -63,7 +63,10 @@ def read_edited_snapshots(plan_input: PlanInput, edits: ProposedEdits) -> Edited
     all errors and exits with code 1.
     """
     if plan_input.snapshot is not None:
-        raise click.UsageError("--with and --without need the objects themselves: use -f instead of --snapshot")
+        raise click.UsageError(
+            "--with and --without edit Kubernetes manifests, which a saved snapshot does not contain: use -f instead "
+            "of --snapshot"
+        )
     from agent.snapshot.from_files.kubectl_apply import find_changed_ec2_selectors, simulate_edits  # noqa: PLC0415 - slow import
 
     settings, is_installed = load_settings(plan_input, os.environ.get(SETTINGS_VARIABLE) or SETTINGS)

@@ -102,7 +102,14 @@ def _read_cluster(kubeconfig: str | None, settings: Settings) -> RawInput:
             denied_kinds: list[str] = []
             documents = list(read_cluster_documents(api, denied=denied_kinds))
             if denied_kinds:
-                show_notes([f"ignoring the cluster's {', '.join(denied_kinds)}, which you have no permission to list"])
+                show_notes(
+                    [
+                        (
+                            f"this plan is made without the cluster's {', '.join(denied_kinds)}, "
+                            "which you have no permission to list"
+                        )
+                    ]
+                )
 
             used_memory: dict[PodKey, int] = {}
             try:
@@ -120,8 +127,8 @@ def _read_cluster(kubeconfig: str | None, settings: Settings) -> RawInput:
                 show_notes(
                     [
                         (
-                            "the daemon's back-offs cannot be read, so this plan might show launches that the daemon "
-                            f"is delaying: {error}"
+                            "the daemon's back-offs (retry delays after failures) cannot be read, so this plan might "
+                            f"show launches that the daemon is delaying: {error}"
                         )
                     ]
                 )

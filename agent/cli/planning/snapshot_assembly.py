@@ -118,7 +118,12 @@ def try_read_aws(
         with KubeApi.from_kubeconfig(find_admin_kubeconfig(plan_input.kubeconfig)) as api:
             aws = read_aws(api, settings, parsed.classes)
     except (AwsError, KubeError) as error:
-        return None, [f"the instances and prices of {settings.region} are not known, because {short_reason(error)}"]
+        return None, [
+            (
+                f"your EC2 instances and the current prices in {settings.region} could not be read, because "
+                f"{short_reason(error)}"
+            )
+        ]
 
     notes = []
     if parsed.nodes and not (aws.instances or aws.fixed_instances):

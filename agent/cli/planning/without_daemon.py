@@ -75,7 +75,8 @@ def _data_source_notes(daemon_error: str, loaded: LoadedSnapshot) -> list[str]:
     if loaded.bundled_types is not None:
         bundled = load_bundled_catalog()
         notes.append(
-            f"prices are list prices of {bundled.region} as of {bundled.date}, and spot is priced as on-demand"
+            f"prices are list prices of {bundled.region} as of {bundled.date}, and spot instances are assumed to cost "
+            "as much as on-demand"
         )
     return notes
 

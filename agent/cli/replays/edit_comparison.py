@@ -67,7 +67,10 @@ def replay_before_and_after(
         affordable_start = choose_quick_period_start(demand.lifetimes, start, demand.ended)
         start = max(start, min(affordable_start, demand.ended - WARM_UP))
     if start > demand.began:
-        note = f"the record begins on {demand.began:%Y-%m-%d}; an earlier --since replays more of it, and takes longer"
+        note = (
+            f"only the recent part of the history is replayed; the record begins on {demand.began:%Y-%m-%d}, so an "
+            "earlier --since replays more, but takes longer"
+        )
         plan_options.show_notes([note])
 
     list_prices = bundled_price_table(current_snapshot.cluster.region).on_demand

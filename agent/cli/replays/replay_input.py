@@ -22,7 +22,7 @@ from agent.report.records.demand_record import RecordedDemand
 
 _BUNDLED_PRICES_NOTE: Final = (
     "these are Joinery's bundled prices, in which spot instances cost as much as on-demand; for the daemon's prices, "
-    "run this command on the daemon's host without -f"
+    "run this command on a control plane node that runs Joinery, without -f"
 )
 
 

@@ -155,7 +155,12 @@ def _headroom_proposals(
         # the period would have to be cut to less than that.
         if affordable_start > max(start, demand.ended - WARM_UP):
             plan_options.show_notes(
-                ["replaying this many pods is slow; to get a headroom proposal: `joinery report --since 24h`"]
+                [
+                    (
+                        "no headroom (spare capacity) is proposed, because replaying this many pods is slow; to get a "
+                        "proposal anyway: `joinery report --since 24h`"
+                    )
+                ]
             )
             return None
         start = affordable_start

@@ -104,7 +104,7 @@ def test_busy_record_is_replayed_only_for_last_whole_days_unless_since_is_given(
     quick, whole = (CliRunner().invoke(report, [*given, *more]) for more in ((), ("--since", NOW.isoformat())))
 
     assert quick.stdout.startswith("Replay of 2.0 days of pods, from ")
-    assert f"the record begins on {NOW:%Y-%m-%d}; an earlier --since" in quick.stderr
+    assert f"the record begins on {NOW:%Y-%m-%d}, so an earlier --since" in quick.stderr
     assert whole.stdout.startswith("Replay of 4.0 days of pods, from ")
     assert "--since" not in whole.stderr
 

@@ -111,7 +111,7 @@ def test_an_edited_sourceignore_is_kept(repository):
     edited = ignore_file.read_text() + "/draft.yaml\n"
     ignore_file.write_text(edited)
     [note] = upgrade(repository)
-    assert "was edited, so it is not deleted" in note
+    assert "was edited, so Joinery did not delete it" in note
     assert ignore_file.read_text() == edited
 
 
