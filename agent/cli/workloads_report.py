@@ -61,7 +61,8 @@ from agent.wire import WireDecodeError
 
 _DEFAULT_WIDTH: Final = 80
 _ASSUMED_EBS_NOTE: Final = (
-    "a volume whose StorageClass is not in the files is assumed to be EBS; a local one would block node removal"
+    "a volume whose StorageClass is not in the files is assumed to be EBS; a local volume would block the removal of "
+    "its node"
 )
 _HELM_OUTPUT_HINT: Final = (
     "if this is Helm's output, use helm template instead of --dry-run, and omit 2>&1, which mixes warnings into the "
@@ -175,7 +176,9 @@ def _read_cluster(
     notes = [assumed_settings_note] if assumed_settings_note else []
     if forbidden_kinds:
         kinds = ", ".join(forbidden_kinds)
-        notes.append(f"you cannot list {kinds}, so this report might overlook local volumes and NodePool rules")
+        notes.append(
+            f"you have no permission to list {kinds}, so this report might overlook local volumes and NodePool rules"
+        )
     return snapshot, idle_workloads, [*notes, *memory_notes]
 
 
@@ -242,8 +245,8 @@ def _notes_on_file_limits(documents: Sequence[YamlDocument], snapshot: Snapshot)
     pod_keys = _pods_with_unknown_volumes(snapshot)
     if pod_keys:
         yield (
-            f"the files lack the volumes of {format_name_list(pod_keys)}, so data on a node's disk is not detected; "
-            "use this command without -f"
+            f"the files lack the PersistentVolumes of {format_name_list(pod_keys)}, so data on a node's disk is not "
+            "detected; to check the live cluster, use this command without -f"
         )
 
     namespaces: set[str] = set()
@@ -257,7 +260,10 @@ def _notes_on_file_limits(documents: Sequence[YamlDocument], snapshot: Snapshot)
     if "" in namespaces and len(namespaces) > 1:
         yield "some objects have no namespace, so a Service may seem to have no pods; set their namespace with -n"
 
-    yield "files do not show memory usage, pods created by operators, injected sidecars, or objects in other files"
+    yield (
+        "this report is based only on the given files, which do not show memory usage, pods created by operators, "
+        "injected sidecars, or objects in other files"
+    )
 
 
 def _pods_with_unknown_volumes(snapshot: Snapshot) -> list[PodKey]:
@@ -282,9 +288,8 @@ def _forecast_caveats(snapshot: Snapshot, forecasts: Sequence[WorkloadAssessment
                 workload_count += 1
         if workload_count:
             yield (
-                "Joinery never drains a fixed node by itself, "
-                f"so the result for {pluralize(workload_count, 'workload')} "
-                "applies only after a move to Joinery's nodes"
+                "Joinery never drains a fixed node (one that it did not launch) by itself, so the result for "
+                f"{pluralize(workload_count, 'workload')} applies only after the pods move to Joinery's nodes"
             )
 
     unready_workloads = []
@@ -294,4 +299,4 @@ def _forecast_caveats(snapshot: Snapshot, forecasts: Sequence[WorkloadAssessment
         if is_long_running and any(pod.meta.uid and not pod.ready for pod in forecast.pods):
             unready_workloads.append(forecast.workload.key)
     if unready_workloads:
-        yield f"pods of {format_name_list(unready_workloads)} are not ready; this assumes they will be"
+        yield f"pods of {format_name_list(unready_workloads)} are not ready; this report assumes that they become ready"

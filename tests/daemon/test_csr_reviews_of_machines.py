@@ -109,7 +109,9 @@ def test_sts_is_called_only_if_all_other_checks_pass() -> None:
     verdicts = [gone(asking()), right(asking(proof=an_hour_ago)), right(asking(proof="https://example.com"))]
 
     assert [v.decision for v in verdicts] == ["deny"] * 3
-    assert "synchronize its clock with the Amazon Time Sync Service (169.254.169.123)" in str(verdicts[1].reason)
+    assert "synchronize the instance's clock with the Amazon Time Sync Service (169.254.169.123)" in str(
+        verdicts[1].reason
+    )
     assert aws.asked == 0
 
 

@@ -72,7 +72,7 @@ def test_try_names_pending_instance_or_deleted_pod_as_the_cause() -> None:
     ("capacity", "state", "words"),
     [
         ("on-demand", "stopping", "is stopping"),
-        ("on-demand", "running", "stops or is due"),
+        ("on-demand", "running", "is being stopped or is due"),
         ("spot", "running", "reclaim"),
     ],
 )

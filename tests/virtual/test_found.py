@@ -331,7 +331,7 @@ def test_status_names_a_dead_node_that_is_not_repaired():
     assert stuck.title == f"pods are stuck on {DEAD_INSTANCE}"
     assert stuck.topic != trouble.topic  # whoever counts on the repair must hear that it does not come
     assert trouble.code == "NodeRepairBlocked"
-    assert f"node {DEAD_INSTANCE} is not ready, and repair is disabled in the settings" in trouble.message
+    assert f"node {DEAD_INSTANCE} is not ready, and repair is disabled in Joinery's settings" in trouble.message
 
 
 def test_dead_node_that_expires_at_price_cap_is_terminated_before_it_is_replaced():

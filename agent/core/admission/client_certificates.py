@@ -46,7 +46,7 @@ Base workers wait that long for a new control plane.
 _MAX_CLOCK_SKEW: Final = timedelta(minutes=5)
 """How far the time of an AWS signature may be from the CSR's creation. AWS itself accepts up to 15 minutes."""
 _CLOCK_ADVICE: Final = (
-    "synchronize its clock with the Amazon Time Sync Service (169.254.169.123), for example by chrony"
+    "synchronize the instance's clock with the Amazon Time Sync Service (169.254.169.123), for example with chrony"
 )
 
 _BOOTSTRAP_USER_PREFIX: Final = "system:bootstrap:"
@@ -226,7 +226,10 @@ def _why_wrong_signer(request: CertificateRequest) -> str:
 def _why_wrong_usages(request: CertificateRequest) -> str:
     if tuple(sorted(request.usages)) in _ALLOWED_USAGES:
         return ""
-    return f"its usages are {', '.join(request.usages) or 'none'}, not exactly those of a kubelet's client certificate"
+    return (
+        f"its usages are {', '.join(request.usages) or 'none'}, but a kubelet's client certificate has only client "
+        "auth, digital signature and optionally key encipherment"
+    )
 
 
 def _why_wrong_organization(request: CertificateRequest) -> str:
@@ -300,7 +303,10 @@ def _why_not_worker(instance: Instance, cluster: ClusterIdentity) -> str:
             f"({names.TAG_CLUSTER_UID}={cluster_uid})"
         )
     if not instance.is_ours(cluster.name, cluster.uid) and role != _ROLE_TAG_BASE:
-        return f"instance {instance.id} was launched neither by Joinery nor by Terraform as a fixed node"
+        return (
+            f"instance {instance.id} was launched neither by Joinery nor by Terraform as a fixed node, according to "
+            "its EC2 tags, so Joinery does not let it join"
+        )
     if instance.state not in {"running", "pending"}:
         return f"instance {instance.id} is {instance.state} in EC2"
     return ""
@@ -310,7 +316,10 @@ def _why_not_newly_booted(request: CertificateRequest, instance: Instance, evide
     """Deny an instance that has joined before, or that is old enough to have done so without leaving a record."""
     # The NodeClaim still shows that the instance has joined, even if its Node has been deleted since.
     if any(claim.provider_id == instance.provider_id and claim.is_true("Registered") for claim in evidence.claims):
-        return f"instance {instance.id} has joined before and never gets a second certificate"
+        return (
+            f"instance {instance.id} has joined before and never gets a second certificate, which could be used to "
+            "impersonate the node; if the node must rejoin, replace the instance"
+        )
 
     # Measure up to the CSR's creation, so that time during which the daemon was down does not count.
     uptime = (request.meta.created_at or evidence.now) - instance.launched_at
@@ -319,8 +328,8 @@ def _why_not_newly_booted(request: CertificateRequest, instance: Instance, evide
         return ""
     return (
         f"instance {instance.id} was started more than {format_duration(_JOIN_WINDOW_SECONDS)} before the request, "
-        "and the bootstrap token alone admits only instances that are booting; replace the instance, or use: "
-        "`joinery join`"
+        "and the bootstrap token alone admits only instances that are booting; replace the instance, or "
+        "join it over SSH with: `joinery join`"
     )
 
 
@@ -346,7 +355,10 @@ def _why_already_admitted(request: CertificateRequest, node_name: str, evidence:
     if any(node.name == node_name for node in evidence.nodes):
         return f"there is already a node {node_name}"
     if any(rival.issued for rival in _rivals(request, evidence)):
-        return f"instance {node_name} already has a certificate and never gets a second one"
+        return (
+            f"instance {node_name} already has a certificate and never gets a second one, which could be used to "
+            "impersonate the node; if the node cannot join, replace the instance"
+        )
     return ""
 
 
@@ -425,8 +437,8 @@ def why_signature_time_invalid(request: CertificateRequest, timestamp: str) -> s
     minutes = round(skew.total_seconds() / 60)
     direction = "before" if signed_at < created_at else "after"
     return (
-        f"the request was signed {minutes} minutes {direction} it arrived; if the instance itself sent it, "
-        f"{_CLOCK_ADVICE}"
+        f"the request was signed {minutes} minutes {direction} it reached the API server; if the instance itself sent "
+        f"it, {_CLOCK_ADVICE}"
     )
 
 
@@ -436,7 +448,7 @@ def why_caller_invalid(caller: str, expected: str) -> str:
     ``caller`` is the AWS identity that signed. ``expected`` is the instance's identity, or "" if it has no role.
     """
     if not expected:
-        return "the instance has no IAM role to prove its identity"
+        return "the instance has no IAM role to prove its identity; launch it with an instance profile"
     if caller != expected:
-        return f"it was signed by {caller}, not by the instance itself, {expected}"
+        return f"it was signed by {caller}, not by the instance itself, whose AWS identity is {expected}"
     return ""

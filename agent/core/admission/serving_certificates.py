@@ -118,7 +118,10 @@ def _why_not_approvable(request: CertificateRequest, instance: Instance) -> str:
     if error := request.fault or request.key_error:
         return error
     if request.organizations != (_NODES_GROUP,) or tuple(sorted(request.usages)) not in _ALLOWED_USAGES:
-        return "the request's organizations or usages are not those of a kubelet's serving certificate"
+        return (
+            "the request's organizations or usages are not those of a kubelet's serving certificate, which is for "
+            f"the organization {_NODES_GROUP} and for server auth"
+        )
     if not request.sans:
         return "the request lists no DNS name and no IP address"
 

@@ -105,7 +105,8 @@ class ReplacementPlanner(msgspec.Struct, frozen=True):
             if narrowed is not None:
                 return narrowed
             message = (
-                "too few instance types or zones would be cheaper once the cost of T instances' CPU credits is included"
+                "too few instance types or zones would be cheaper once the CPU credit charges of burstable (T) "
+                "instances are included"
             )
 
         # The scheduler goes by list prices, so T instances would hide every other saving. Try again without them.

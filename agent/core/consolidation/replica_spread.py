@@ -167,7 +167,7 @@ def colocation_risk(cluster: ClusterState, to_remove: Sequence[Candidate], repla
         if len(workload_nodes) <= 1 or len(remaining_nodes) > 1:
             continue  # The replicas already share one node, or keep at least two.
 
-        message = f"pod {pod.key} and its replicas could end up on one node"
+        message = f"pod {pod.key} and the other replicas of its workload could end up on one node"
         if not remaining_nodes:
             # There is no telling where the first replacement pod lands. Such nodes must be removed one at a time.
             return message

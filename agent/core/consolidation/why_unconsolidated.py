@@ -57,10 +57,13 @@ def _describe_objection(search: ConsolidationSearch, candidate: Candidate) -> st
     if candidate.claim.name not in search.drainable_claims:
         lower_bound = search.price_lower_bound(candidate)
         if lower_bound == inf:
-            return "no new node could be launched for them at present"
+            return "no new node could be launched for those pods at present"
         max_saving = candidate.price - lower_bound
         if max_saving <= candidate.price * MIN_SAVING_FRACTION:
-            return f"the cheapest nodes for its pods would cost ${lower_bound / 1e9:.4f}/h"
+            return (
+                f"the cheapest nodes for its pods would cost ${lower_bound / 1e9:.4f}/h, so a replacement is not "
+                "worthwhile"
+            )
         if not search.savings.has_enough_gain((candidate,), max_saving):
             pods = pluralize(len(candidate.pods), "pod")
             return f"at most ${max_saving / 1e9:.4f}/h could be saved, which is not worth moving {pods}"
@@ -71,8 +74,8 @@ def _describe_objection(search: ConsolidationSearch, candidate: Candidate) -> st
     if objection := search.savings.amount_objection((candidate,), saving):
         return objection
     return (
-        f"saving ${saving / 1e9:.4f}/h was not tried, "
-        f"because the {MAX_SINGLE_NODE_TRIES} most promising nodes could not be removed"
+        f"saving up to ${saving / 1e9:.4f}/h was not tried, because Joinery tries only the {MAX_SINGLE_NODE_TRIES} "
+        "most promising nodes at a time, and none of those could be removed"
     )
 
 
@@ -93,6 +96,6 @@ def _restriction_message(candidate: Candidate, forgone_command: ConsolidationCom
     else:
         purpose = "so that pods' scheduling preferences are still met"
     return (
-        f"it costs ${candidate.price / 1e9:.4f}/h and is kept {purpose}; "
-        f"without {removed}, ${saved_dollars:.4f}/h would be saved"
+        f"it costs ${candidate.price / 1e9:.4f}/h and is kept {purpose}; removing {removed} would save "
+        f"${saved_dollars:.4f}/h"
     )

@@ -142,7 +142,10 @@ class ClaimRegistry:
         for alternatives in spec.requests:
             fewest_devices += min(_min_device_count(request) for request in alternatives)
         if fewest_devices > MAX_DEVICES_PER_CLAIM:
-            return f"it claims more than {MAX_DEVICES_PER_CLAIM} devices in one claim, which Kubernetes never allocates"
+            return (
+                f"it claims more than {MAX_DEVICES_PER_CLAIM} devices in one ResourceClaim, which is more than "
+                "Kubernetes allows; split the ResourceClaim"
+            )
         if spec.has_derived_attributes:
             return "its claim has derivedAttributes, which Joinery does not evaluate"
 
@@ -155,7 +158,10 @@ class ClaimRegistry:
     def _why_class_unsupported(self, class_name: str) -> str:
         device_class = self._index.classes.get(class_name)
         if device_class is None:
-            return f"its DeviceClass {class_name} does not exist; install the driver, or correct the claim"
+            return (
+                f"its DeviceClass {class_name} does not exist; install the DRA driver, or correct deviceClassName in "
+                "the ResourceClaim"
+            )
         unattached_devices = self._index.inventories.unattached
         if any(is_selected(device_class.selectors, device, self._index.matches) for device in unattached_devices):
             return f"the devices of its DeviceClass {class_name} are not tied to one node, so a new node would not help"

@@ -169,9 +169,9 @@ class DriverFailureDetector:
                 continue
             if not self._node_provides(node, need):
                 message = (
-                    f"its node {node.name} had no device of {resource.removeprefix(DEVICE_RESOURCE_PREFIX)} after "
-                    f"{format_duration(READY_TIMEOUT.total_seconds())}; "
-                    "make sure that the DRA driver runs and works there"
+                    f"its node {node.name} had no device of {resource.removeprefix(DEVICE_RESOURCE_PREFIX)} in its "
+                    f"ResourceSlices after {format_duration(READY_TIMEOUT.total_seconds())}; make sure that the DRA "
+                    "driver runs and works there"
                 )
                 yield DriverFailure(claim, resource, deadline, message)
 

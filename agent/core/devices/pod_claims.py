@@ -141,7 +141,8 @@ class PodClaimsIndex:
     def _restrict_to_existing_nodes(self, claims: PodClaims, spec: ResourceClaimSpec) -> None:
         """Restrict a pod with ``adminAccess`` to the existing nodes that have its devices."""
         claims.no_launch_reason = (
-            "it claims devices with adminAccess, which is for monitoring devices; no node is launched for that"
+            "it claims devices with adminAccess, which is for monitoring devices; Joinery launches no node for such "
+            "a pod"
         )
         node_names = self._devices.nodes_with_devices(spec.admin_requests)
         if node_names:

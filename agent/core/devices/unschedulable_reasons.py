@@ -18,8 +18,9 @@ from agent.model.kubernetes import Taint
 from agent.model.reasons import pluralize
 
 _ALLOCATION_MODE_ADVICE: Final = (
-    "allocationMode All takes every matching device of a node, whatever else is claimed or constrained, and a claim "
-    f"gets at most {MAX_DEVICES_PER_CLAIM}; use allocationMode ExactCount with a count instead"
+    "allocationMode All takes every matching device of a node, even those that other requests need or a constraint "
+    f"excludes, and one ResourceClaim can hold at most {MAX_DEVICES_PER_CLAIM} devices; use allocationMode ExactCount "
+    "with a count instead"
 )
 _OVERLAY_ADVICE: Final = "a NodeOverlay can describe more devices (docs/nodes/gpu.md)"
 
@@ -39,7 +40,7 @@ def explain_no_instance_type(
     attributes = " and ".join(dict.fromkeys(constraint.attribute for constraint, _ in variant.constraints))
     condition = f"with its constraint on {attributes}" if attributes else "together"
     advice = f"; {_ALLOCATION_MODE_ADVICE}" if variant.claims_for_all else ""
-    return f"no instance type is known to have all the devices that it claims {condition}{advice}"
+    return f"no instance type is known to have all the devices that the pod claims {condition}{advice}"
 
 
 def _why_request_fails(
@@ -65,12 +66,15 @@ def _why_request_fails(
     large_enough = [device for device in devices if compute_consumed_capacities(request, device) is not None]
     if not large_enough:
         capacities = " and ".join(name for name, _ in request.capacity)
-        return f"no instance type is known to have a device with as much {capacities} as its capacity.requests ask"
+        return (
+            f"no instance type is known to have a device with as much {capacities} as the ResourceClaim asks for in "
+            "capacity.requests"
+        )
 
     tolerated = {device for device in large_enough if tolerates(request.tolerations, device.taints)}
     example = large_enough[0]
     if not tolerated and (taint := first_untolerated_taint(request.tolerations, example.taints)) is not None:
-        advice = "remove the taint, or tolerate it in the claim without tolerationSeconds"
+        advice = "remove the taint, or tolerate it in the ResourceClaim, without tolerationSeconds"
         return f"{describe_taint_source(taint, example.driver, inventories.taint_rules)}; {advice}"
 
     needed_count = request.count or 1  # `allocationMode: All` has no count, but needs at least one device
@@ -80,8 +84,8 @@ def _why_request_fails(
     if best_count < needed_count:
         qualifier = " whose taints it tolerates" if len(tolerated) < len(large_enough) else ""
         return (
-            f"it claims {pluralize(needed_count, 'device')} of DeviceClass {request.device_class}, "
-            f"and no type has more than {best_count}{qualifier}"
+            f"it claims {pluralize(needed_count, 'device')} of DeviceClass {request.device_class}, and no instance "
+            f"type has more than {best_count}{qualifier}"
         )
     return ""
 
@@ -95,13 +99,16 @@ def _why_selector_fails(selector: str, devices: Sequence[Device], matches: Match
     predictable_names = _predictable_names(devices)
     for failure in failures:
         if failure.missing and failure.missing not in predictable_names:
-            return f"it selects devices by {failure.missing}: Joinery cannot predict that value for a new node"
+            return (
+                f"it selects devices by {failure.missing}: Joinery cannot predict that value for a new node, so it "
+                "launches none; select by another attribute"
+            )
 
     selector_on_one_line = " ".join(selector.split())
     for failure in failures:
         if failure.error:
             return f"its selector `{selector_on_one_line}` cannot be evaluated: {failure.error}"
-    return f"no instance type is known to have a device for which `{selector_on_one_line}` is true"
+    return f"no instance type is known to have a device for which the CEL selector `{selector_on_one_line}` is true"
 
 
 def _predictable_names(devices: Iterable[Device]) -> set[str]:

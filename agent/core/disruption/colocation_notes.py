@@ -124,7 +124,7 @@ def _spread_advice(cluster: ClusterState, replicas: ColocatedReplicas, service: 
     has_data = any(has_data_to_lose(cluster, pod) for pod in replicas.pods)
     restart = "restarts the pods and loses their data" if has_data else "restarts the pods"
     # `_spread_command` sets maxSkew for the present number of replicas, so each further one may need its own node.
-    cost = "may add a node to the bill, or several if they scale up"
+    cost = "may add a node to the bill, or several if the workload scales up"
     advice = f"to separate them, require a topology spread over {names.HOSTNAME}, which {restart}, and {cost}"
     workload = topmost_owner(replicas.youngest, cluster.snapshot.workloads)
     # Editing a bare ReplicaSet would not reach its running pods, and an operator would undo an edit of its workload.

@@ -88,7 +88,11 @@ def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, nod
 def _partial_drain_step(cluster: ClusterState, drains: DrainPlanner, node: Node) -> ReconcileResult:
     """Return the request to cordon the node or, once it is cordoned, the evictions of the pods that are not exempt."""
     drain = drains.by_node.get(node.name)
-    reason = Reason(_REASON_CODE, f"node {node.name} is deleted, and keeps only its pods with data")
+    reason = Reason(
+        _REASON_CODE,
+        f"node {node.name} is being deleted, but holds local data, so Joinery evicts only the pods that do not need "
+        "that data",
+    )
     cordon = CordonRequest(_cordon_state(cluster, node, drain), reason)
     if drain is None or not is_in_requested_state(cluster, node, cordon):
         return ReconcileResult(cordon_request=cordon)

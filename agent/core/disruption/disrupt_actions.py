@@ -137,11 +137,13 @@ def _describe_run_once_pods(cluster: ClusterState, candidate: Candidate, reason:
         disruption.skips_graceful_drain or disruption.is_reclaimed or policy_of(reason).urgency is Urgency.REPAIR
     )
     if cannot_wait:
-        return f"; the drain cannot wait for work that cannot be rerun, such as pod {first_pod}"
+        return f"; the drain cannot wait, so it interrupts work that cannot be rerun, such as pod {first_pod}"
     limit = ""
     if (grace_seconds := candidate.claim.termination_grace_seconds) is not None:
         limit = f", for at most {format_duration(grace_seconds)} (terminationGracePeriod)"
-    return f"; work that cannot be rerun, such as pod {first_pod}, may finish first{limit}"
+    return (
+        f"; work that cannot be rerun, such as pod {first_pod}, is allowed to finish before the node is removed{limit}"
+    )
 
 
 def pods_needing_no_node(cluster: ClusterState, node_name: NodeName) -> tuple[PodKey, ...]:

@@ -50,7 +50,11 @@ def idle_taint_actions(plan: DisruptionPlanBuilder) -> tuple[SetIdle, ...]:
         # The label's value shows that this module has set it, and not a user or a drain.
         is_excluded = node.meta.labels.get(names.EXCLUDE_FROM_LOAD_BALANCERS) == names.EXCLUDED_AS_IDLE
         if should_be_idle != node.is_idle or should_be_excluded != is_excluded:
-            state = "accepts pods only if no other node has free capacity" if should_be_idle else "is needed again"
+            state = (
+                "is tainted as idle, so that it accepts pods only if no other node has free capacity"
+                if should_be_idle
+                else "is needed again"
+            )
             reason = Reason("StatusChanged", f"node {node.name} {state}")
             actions.append(
                 SetIdle(reason, object_ref(claim.meta), object_ref(node.meta), should_be_idle, should_be_excluded)

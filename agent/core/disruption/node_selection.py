@@ -116,7 +116,9 @@ def _worth_trying_alone(nodes: Iterable[Candidate]) -> list[Candidate]:
 
 
 def _not_tried_blocker(candidate: Candidate) -> DisruptionBlocker:
-    message = "other nodes were checked first, and none of them can be replaced"
+    message = (
+        "this node was not tried, because Joinery checks only a few nodes at a time, and none of those can be replaced"
+    )
     return DisruptionBlocker(f"NodePool {candidate.pool.name}", message, kind=BlockerKind.NO_REPLACEMENT)
 
 

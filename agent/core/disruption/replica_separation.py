@@ -271,7 +271,10 @@ def _launch_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: 
             return Separation(_AwaitSecondNode(Placement(pod.key, claim=claim.name)))
         # The launch is over, and there is still no second node. Do not launch another at once.
         if backoffs.is_new_failure(last_failure, claim, None):
-            return back_off(f"NodeClaim {claim.name} was launched for one of them, but could not run it")
+            return back_off(
+                f"NodeClaim {claim.name} was launched for one of the replicas, but the replica could not move to that "
+                "node"
+            )
     if last_failure is not None and snapshot.now < last_failure.until:
         return Separation(next_at=last_failure.until)
 
@@ -283,14 +286,15 @@ def _launch_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: 
     if not result.launches:
         return back_off(_describe_impossible_launch(result))
     reason = Reason(
-        SEPARATION_REASON, f"{describe_colocation(cluster, replicas)}, and no other node has free capacity for one"
+        SEPARATION_REASON,
+        f"{describe_colocation(cluster, replicas)}, and no other node has free capacity for one of the replicas",
     )
     return Separation(_LaunchSecondNode(result.placements[0], replace(result.launches[0], reason=reason)))
 
 
 def _describe_impossible_launch(result: SchedulingResult) -> str:
     """Return a message that says that no node can be launched, with the scheduler's first reason if it gave any."""
-    message = "no other node has free capacity, and none can be launched"
+    message = "no other node has free capacity for a replica, and no new node can be launched"
     for failure in result.failures:
         for _pool, reason in failure.reasons:
             return f"{message}; {reason.message}"
@@ -371,7 +375,10 @@ def _move_taint_changes(cluster: ClusterState, tainted_node: Node | None) -> Ite
         if needs_taint == node.has_move_taint:
             continue
         if needs_taint:
-            message = f"node {node.name} runs all replicas of a Service, and is tainted {names.MOVE_TAINT} to move one"
+            message = (
+                f"node {node.name} runs all replicas of a Service, and is temporarily tainted {names.MOVE_TAINT}, so "
+                "that the replica that Joinery moves starts on another node"
+            )
         else:
             message = f"node {node.name} no longer needs the taint {names.MOVE_TAINT}"
         yield SetMoveTaint(Reason(SEPARATION_REASON, message), object_ref(node.meta), needs_taint)

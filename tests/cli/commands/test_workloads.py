@@ -142,7 +142,7 @@ def saving_remedy(*objects):
 
 def test_advice_to_allow_downtime_says_what_consolidation_then_erases():
     remedy = saving_remedy(workload("passwords", "StatefulSet"), service("passwords"))
-    assert re.search(f"erase their data outside a persistent volume.*{names.ALLOW_DOWNTIME}", remedy)
+    assert re.search(f"the loss of data outside persistent volumes.*{names.ALLOW_DOWNTIME}", remedy)
 
 
 def test_data_store_needs_only_disposable_annotation_unless_it_lacks_probe():
@@ -193,7 +193,7 @@ def test_edit_that_unblocks_node_removal_comes_with_data_loss_warning():
     guarded = [workload("db", "StatefulSet", pod=FILES), workload("api"), *map(budget, ("db", "api"))]
     text = " ".join(of_files(guarded, "-v").stdout.split())
     assert re.search(r"default/db Why: [^/]* It has the emptyDir data", text)
-    assert text.count("data may be lost") == 2, "for drift, and for consolidation"
+    assert text.count("losing its data is acceptable") == 2, "for drift, and for consolidation"
 
 
 @pytest.mark.parametrize(("output", "width"), [("text", 80), ("wide", 100)])
@@ -337,7 +337,7 @@ def test_pvc_is_matched_to_local_volume_of_its_storage_class_in_files(source, da
 def test_running_pods_whose_volumes_are_not_in_the_files_are_named():
     template = workload("db", pod=CLAIM | {"nodeName": "a"})["spec"]["template"]
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db-0"}, "spec": template["spec"]}
-    assert "the files lack the volumes of default/db-0" in of_files([pod]).stderr
+    assert "the files lack the PersistentVolumes of default/db-0" in of_files([pod]).stderr
 
 
 @pytest.fixture
@@ -366,7 +366,7 @@ def test_on_laptop_hand_over_is_inferred_from_daemon_rbac_permissions(shop, rule
 
 def test_forbidden_volume_list_is_noted_but_forbidden_service_list_fails(shop):
     shop.fail("GET", "persistentvolumes", 403, "Forbidden")
-    assert "you cannot list persistentvolumes" in shop.joinery("workloads").stderr
+    assert "you have no permission to list persistentvolumes" in shop.joinery("workloads").stderr
     shop.fail("GET", "services", 403, "Forbidden")
     refused = shop.joinery("workloads")
     assert refused.exit_code == 1

@@ -60,7 +60,7 @@ def test_unschedulable_reason_names_device_taint_rule(tmp_path: Path) -> None:
 
 def test_device_count_in_reason_says_that_tainted_devices_are_excluded(tmp_path: Path) -> None:
     why = refusals(plan(tmp_path, taint_rule("r", device="gpu-0"), *wanting(count=8)))
-    assert "no type has more than 7 whose taints it tolerates" in why
+    assert "no instance type has more than 7 whose taints it tolerates" in why
 
 
 @pytest.mark.parametrize(("tolerations", "nodes"), [([], 1), (tolerating(), 0)])

@@ -87,7 +87,7 @@ def test_single_namespace_view_gives_no_note_about_cluster_having_one_worker():
 
 def test_status_names_a_limit_and_an_attempt_that_has_failed():
     (note,) = notes(after_one_decision(cluster(home(), full_other(), settings=replace(HAND_OVER, max_nodes=2))))
-    assert "none can be launched" in note
+    assert "no new node can be launched" in note
     assert "maxNodes" in note
 
     attempted = after_one_decision(cluster(home(has_move_taint=True), other()))

@@ -165,7 +165,10 @@ def test_drift_and_closed_hours_wait_for_jobs_and_drifted_nodes_are_tainted_with
 def test_termination_grace_period_limits_wait_for_drift_but_not_for_consolidation() -> None:
     plan = decide(world(own(1, runner(), termination_grace_seconds=1800, **DRIFTED)))
     (action,) = (a for a in plan.actions if isinstance(a, DisruptNode))
-    assert "may finish first, for at most 30m (terminationGracePeriod)" in action.reason.message
+    assert (
+        "is allowed to finish before the node is removed, for at most 30m (terminationGracePeriod)"
+        in action.reason.message
+    )
     assert not plan.launches
     assert not going(decide(world(own(1, runner(), kind="t3.xlarge", termination_grace_seconds=1800))))
 
@@ -180,7 +183,10 @@ def spot_notice() -> dict[str, Any]:
 
 def test_spot_interruption_reports_that_it_cannot_wait_for_jobs() -> None:
     (action,) = (a for a in decide(world(own(1, runner(), **spot_notice()))).actions if isinstance(a, DisruptNode))
-    assert "the drain cannot wait for work that cannot be rerun, such as pod default/runner" in action.reason.message
+    assert (
+        "the drain cannot wait, so it interrupts work that cannot be rerun, such as pod default/runner"
+        in action.reason.message
+    )
 
 
 def evicted(plan: Plan) -> set[str]:

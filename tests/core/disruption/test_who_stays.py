@@ -48,7 +48,7 @@ def test_no_consolidation_while_an_empty_node_waits_for_consolidate_after() -> N
     asked = world(*busy, own(3, last_pod_event_at=NOW))
     plan = decide(asked)
     assert not going(plan)
-    assert f"node {asked.nodes[2].name} is empty, and is removed before any pod is evicted" in kept(plan)
+    assert f"node {asked.nodes[2].name} is empty, so Joinery removes that node first" in kept(plan)
     assert going(decide(replace(asked, now=NOW + timedelta(minutes=1)))) == {"workers-3": "Empty"}
 
 
@@ -93,9 +93,10 @@ def test_rescheduled_pod_is_not_consolidated_for_an_hour_even_after_a_daemon_res
     stored = decode_state_configmap(msgspec.json.encode({"data": {"moved": written.recent_moves}}))
     asked = world(own(2, small("new", owner_uid="web"), kind="t3.xlarge"), configmap=stored)
     plan = decide(replace(asked, now=NOW + timedelta(minutes=1)))
-    assert "pod default/new is not moved until 13:00:00 UTC (moveAgainAfterSeconds), because its workload has" in kept(
-        plan
-    )
+    assert (
+        "pod default/new is not moved until 13:00:00 UTC (the setting moveAgainAfterSeconds), "
+        "because a pod of the same workload was moved"
+    ) in kept(plan)
     assert going(decide(replace(asked, now=NOW + timedelta(hours=1))))
     assert going(decide(replace(asked, settings=DecisionSettings(move_again_after_seconds=0))))
     older = small("x", owner_uid="web", meta=meta("x", namespace="default", created_at=OLD))

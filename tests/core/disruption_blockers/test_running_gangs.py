@@ -50,8 +50,8 @@ def test_gang_on_two_nodes_is_not_consolidated_and_explain_says_why() -> None:
     explained = explain_node(asked, plan, "workers-1")
     assert explained is not None
     assert explained.message == (
-        "not consolidated: pod default/a belongs to gang default/train, which runs on 2 nodes; "
-        "moving it would restart the whole gang"
+        "not consolidated: pod default/a belongs to gang default/train (pods that are scheduled all or nothing), "
+        "which runs on 2 nodes; moving the pod would restart the whole gang"
     )
 
 
@@ -95,8 +95,8 @@ def test_no_gang_node_is_disrupted_if_only_some_can_be_replaced(cause: dict[str,
     plan = decide(world(*workers(3, **cause), settings=DecisionSettings(max_nodes=5)))
     assert (going(plan), plan.launches) == ({}, ())
     assert (
-        "3 nodes of gang default/train are removed together, so that the gang restarts only once, and its pod"
-        in kept(plan)
+        "3 nodes of gang default/train are removed together, so that the gang restarts only once, "
+        "but their removal is blocked: its pod" in kept(plan)
     )
 
 
@@ -105,8 +105,8 @@ def test_disruption_budget_too_small_for_a_gang_blocks_it_but_not_other_nodes() 
     plan = decide(world(*workers(3, annotations=DRIFTED), web, **with_budget("2")))
     assert going(plan) == {"workers-9": "Drifted"}
     assert (
-        "restarts only once, and a disruption budget of NodePool workers (nodes: 2) allows 2 nodes at a time"
-        in kept(plan)
+        "restarts only once, but their removal is blocked: "
+        "a disruption budget of NodePool workers (nodes: 2) allows 2 nodes at a time" in kept(plan)
     )
 
 
@@ -176,7 +176,7 @@ def test_incomplete_gang_replacements_are_removed_and_the_back_off_grows() -> No
         assert going(plan) == {claim.name: "GangIncomplete" for claim in failed.claims[3:]}
         plan = decide(replace(asked, now=asked.now + timedelta(minutes=minutes, seconds=-1)))
         assert (going(plan), plan.launches) == ({}, ())
-        assert "only some of the replacements for the nodes of gang default/train could be launched" in kept(plan)
+        assert "only some of the replacements for the nodes of gang default/train (pods that must run" in kept(plan)
         asked = replace(asked, now=asked.now + timedelta(minutes=minutes))
 
 

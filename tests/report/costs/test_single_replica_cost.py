@@ -46,7 +46,7 @@ def test_waste_is_what_a_smaller_node_would_save_and_the_fixes_are_listed() -> N
             "only for a Deployment, so only the last resort below unblocks its node"
         ),
         (
-            "As a last resort, accept that consolidation interrupts all the NodePool's single replicas, "
+            "As a last resort, accept that consolidation interrupts all single-replica workloads in the NodePool, "
             "and erases their data outside persistent volumes: "
             "`kubectl annotate nodepool workers joinery.sh/allow-downtime=true --field-manager=joinery`"
         ),
@@ -124,7 +124,7 @@ def test_nodes_over_half_full_are_waste_if_their_pods_fit_on_the_others() -> Non
             f"only together with the last resort below, {SuggestedEdit.COPY_OR_MARK_DISPOSABLE}",
             False,
         ),
-        ({"annotations": {names.DO_NOT_DISRUPT: "true"}}, "editing it is not enough", False),
+        ({"annotations": {names.DO_NOT_DISRUPT: "true"}}, "editing this workload is not enough", False),
     ],
 )
 def test_marking_a_data_store_disposable_is_advised_only_if_its_node_becomes_removable(

@@ -49,7 +49,7 @@ class StageOrder:
     def find_blocker(self, candidate: Candidate, stage: Stage) -> DisruptionBlocker | None:
         """Return a blocker if an earlier stage is unfinished, else None."""
         if self._has_closing_node and min(self._unfinished_stages, default=stage) < stage:
-            message = "databases are evicted last, because other pods may need them"
+            message = "databases are evicted last in a scheduled shutdown, because other pods may need them"
             return DisruptionBlocker(f"NodePool {candidate.pool.name}", message, kind=BlockerKind.REPLICAS)
         return None
 

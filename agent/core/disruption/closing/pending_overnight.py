@@ -49,7 +49,10 @@ def _ebs_controller_blocker(cluster: ClusterState, pending_pods: Collection[Pod]
     stops_all_controllers = {pod.key for pod in pending_pods}.issuperset(pod.key for pod in controllers)
     if not stops_all_controllers or not cluster.once(_closed_pools_have_volumes):
         return None
-    message = f"pod {controllers[0].key} is needed to detach EBS volumes, and has no other node to run on"
+    message = (
+        f"the EBS CSI controller pod {controllers[0].key} is needed to detach EBS volumes, and has no other node to "
+        "run on"
+    )
     return DisruptionBlocker(f"Pod {controllers[0].key}", message, kind=BlockerKind.NO_TARGET_NODE)
 
 

@@ -72,7 +72,10 @@ class InterruptionMethod(ForcefulMethod):
             cause = f" ({instance.state_reason})" if instance.state_reason else ""
             return f"{subject} is {instance.state}{cause}"
         if claim.meta.labels.get(names.CAPACITY_TYPE) == "on-demand":
-            return f"EC2 reported at {notified_at:%Y-%m-%d %H:%M:%S} UTC that {subject} stops or is due for maintenance"
+            return (
+                f"EC2 reported at {notified_at:%Y-%m-%d %H:%M:%S} UTC that {subject} is being stopped or is due for "
+                "maintenance"
+            )
         return f"EC2 announced at {notified_at:%Y-%m-%d %H:%M:%S} UTC that it will reclaim node {candidate.node.name}"
 
     def due_at(self, candidate: Candidate) -> datetime | None:

@@ -89,7 +89,9 @@ def _removal(cluster: ClusterState, claim: NodeClaim, gang: str) -> DisruptNode:
     subject = f"node {node.name}" if node is not None else f"NodeClaim {claim.name}"
     return DisruptNode(
         reason=Reason(
-            GANG_INCOMPLETE, f"{subject} was launched for gang {gang}, which cannot start on the nodes that it got"
+            GANG_INCOMPLETE,
+            f"{subject} was launched for gang {gang} (pods that must start together), but is unused, because too "
+            "few nodes could be launched for the whole gang",
         ),
         claim=object_ref(claim.meta),
         node=object_ref(node.meta) if node is not None else None,

@@ -140,9 +140,9 @@ def tripped_circuit_breakers(cluster: ClusterState) -> dict[PoolName, Disruption
         total = node_counts[pool_name]
         if unhealthy > ceil(total * _MAX_UNHEALTHY_PERCENT / 100):
             message = (
-                f"{unhealthy} of {total} nodes of NodePool {pool_name} are unhealthy, "
-                f"more than {_MAX_UNHEALTHY_PERCENT} %; none is "
-                "replaced, because new nodes would probably share the cause, such as the image or the network"
+                f"{unhealthy} of {total} nodes of NodePool {pool_name} are unhealthy, more than "
+                f"{_MAX_UNHEALTHY_PERCENT} %; none is replaced, because new nodes would probably share the cause, "
+                "such as the image or the network; find and fix that cause"
             )
             blockers[pool_name] = DisruptionBlocker(
                 f"NodePool {pool_name}", message, kind=BlockerKind.TOO_MANY_UNHEALTHY
@@ -232,7 +232,8 @@ def _disabled_repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
     for pool_name, node_names in dead_nodes_by_pool.items():
         subject = f"node {node_names[0]} is" if len(node_names) == 1 else f"nodes {', '.join(node_names)} are"
         message = (
-            f"{subject} not ready, and repair is disabled in the settings; to replace a node, delete its NodeClaim"
+            f"{subject} not ready, and repair is disabled in Joinery's settings "
+            "(repair, repairIgnoredConditions); to replace a node, delete its NodeClaim"
         )
         yield Notice(
             "NodePool", pool_name, Reason("NodeRepairBlocked", message), uid=cluster.pools_by_name[pool_name].meta.uid

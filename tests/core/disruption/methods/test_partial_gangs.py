@@ -43,7 +43,7 @@ def test_nodes_of_incomplete_gang_are_removed_immediately_despite_pool_disruptio
     assert plan.next_at <= NOW + timedelta(minutes=3)
     explained = explain_node(asked, plan, "workers-0")
     assert explained is not None
-    assert "was launched for gang default/a, which cannot start on the nodes that it got" in explained.message
+    assert "was launched for gang default/a (pods that must start together), but is unused" in explained.message
 
 
 def test_gang_nodes_are_not_removed_before_backoff_is_stored() -> None:
@@ -94,7 +94,10 @@ def after_a_failed_join(minutes_ago: int) -> Snapshot:
 def test_gang_keeps_its_nodes_while_node_that_failed_to_join_is_relaunched() -> None:
     plan = second_plan(after_a_failed_join(29))
     assert going(plan) == {}
-    assert "it was launched for gang default/a, and is terminated if the gang does not get its other" in kept(plan)
+    assert (
+        "it was launched for gang default/a (pods that are scheduled all or nothing), "
+        "and is terminated if the other nodes that the gang needs"
+    ) in kept(plan)
 
 
 def test_gang_nodes_are_removed_30_minutes_after_last_one_became_ready() -> None:
