@@ -93,7 +93,10 @@ def _describe_failure(return_code: int, stderr: str) -> str:
     last_line = lines[-1] if lines else ""
     # Native code aborts when an allocation fails, and the kernel's OOM killer sends SIGKILL.
     if last_line.startswith("MemoryError") or -return_code in {signal.SIGABRT, signal.SIGKILL}:
-        return f"memory ran out: the search needs more than {MEMORY_MIB} MiB, or less was available"
+        return (
+            f"memory ran out: either the search exceeded its limit of {MEMORY_MIB} MiB, or the daemon's host or "
+            "container has too little free memory"
+        )
     if return_code < 0:
         return f"its process was killed by signal {-return_code}"
     return last_line or f"its process exited with code {return_code}"

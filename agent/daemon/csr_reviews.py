@@ -223,15 +223,18 @@ def _verify_sender(request: CertificateRequest, instance: Instance, verifier: Ca
     signature = read_signature(request.meta.annotations.get(names.CALLER_IDENTITY, ""))
     if signature is None:
         return (
-            f"it does not prove that instance {instance.id} is the sender: the annotation {names.CALLER_IDENTITY} is "
-            "missing or malformed"
+            f"the CertificateSigningRequest does not prove that instance {instance.id} is the sender: its annotation "
+            f"{names.CALLER_IDENTITY} is missing or malformed"
         )
     if time_error := why_signature_time_invalid(request, signature.date):
         return time_error
     try:
         caller = verifier.signer_arn(signature, request.public_key)
     except SignatureRejected as error:
-        return f"AWS STS does not accept the instance's identity signature for this public key and cluster: {error}"
+        return (
+            f"the request does not prove that instance {instance.id} sent it, because AWS STS does not accept the "
+            f"instance's identity signature for this public key and cluster: {error}"
+        )
     return verifier.why_not_instance(caller, instance)
 
 
@@ -291,7 +294,11 @@ class AdmissionHealth:
         """Return why instances with this instance profile and userData would be denied, or "" if they can join."""
         if not self._can_prove_identity(user_data):
             if self._attested_only:
-                return "its instances cannot prove their identity, but the setting attestedOnly requires that proof"
+                return (
+                    "instances of this EC2NodeClass cannot prove their identity, because their userData does not "
+                    "sign the kubelet's certificate request with the instance's IAM role. The setting attestedOnly "
+                    "requires that proof, so they could not join"
+                )
             return ""  # they are exempt from the proof, so they need neither STS nor IAM
         if self._sts_error:
             return f"no instance can join while STS does not respond: {self._sts_error}"

@@ -12,7 +12,8 @@ class LockHeld(JoinError):
     def __init__(self, holder: str, waited_seconds: float) -> None:
         holder_name = holder or "another process"
         super().__init__(
-            f"{holder_name} is changing the tokens and did not finish within {waited_seconds:.0f} s; try again later"
+            f"{holder_name} is changing Joinery's bootstrap tokens and did not finish within {waited_seconds:.0f} s; "
+            "try again later"
         )
         self.holder = holder
 

@@ -99,7 +99,9 @@ def _template_directories(configured: Path | None) -> list[Path]:
     candidates = (configured, in_installed_package, in_git_checkout)
     directories = [path for path in candidates if path is not None and path.is_dir()]
     if not directories:
-        raise UserDataRenderError("the package was installed without its userData templates; install it again")
+        raise UserDataRenderError(
+            "Joinery's Python package was installed without its userData templates; reinstall the package"
+        )
     return directories
 
 

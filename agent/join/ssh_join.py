@@ -119,8 +119,8 @@ def single_use_token(api: KubeApi, random: Random, now: datetime) -> Iterator[Bo
         except KubeError as error:
             minutes = _TOKEN_LIFETIME.seconds // 60
             raise JoinError(
-                f"the token {token.id} could not be deleted ({error}); it expires within {minutes} minutes. "
-                f"To delete it now: kubeadm token delete {token.id}"
+                f"the temporary bootstrap token {token.id} could not be deleted ({error}); it expires within "
+                f"{minutes} minutes. To delete it now: kubeadm token delete {token.id}"
             ) from error
 
 

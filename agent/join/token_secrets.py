@@ -117,14 +117,17 @@ class TokenApi:
             return f"the API server identifies it as {user.username or 'nobody'}"
         # The token must be in Joinery's group and not in kubeadm's, so that Joinery decides who may join.
         if BOOTSTRAP_GROUP not in user.groups:
-            return f"the API server does not put it in the group {BOOTSTRAP_GROUP}"
+            return f"the API server does not authenticate the token as a member of the group {BOOTSTRAP_GROUP}"
         if KUBEADM_GROUP in user.groups:
             return (
-                f"it belongs to {KUBEADM_GROUP}, whose certificate requests are approved automatically, without "
-                "Joinery's checks"
+                f"the token belongs to the group {KUBEADM_GROUP}, whose certificate requests are approved "
+                "automatically, without Joinery's checks"
             )
         if not self._has_signed_cluster_info(token.id):
-            return "the controller manager has not signed kube-public/cluster-info with it"
+            return (
+                "kube-controller-manager has not signed the ConfigMap kube-public/cluster-info with the token (check "
+                "that its bootstrapsigner controller is enabled)"
+            )
         return ""
 
     def _has_signed_cluster_info(self, token_id: str) -> bool:

@@ -64,6 +64,4 @@ def test_slow_or_invalid_price_response_does_not_block_launches(world: World, mo
             assert market.ready()
             Proxy.answers.set()
             refreshed.result()
-    assert any(
-        "the response does not look like one from AWS" in one.message and not one.handled for one in market.problems()
-    )
+    assert any("is not in the format of the AWS API" in one.message and not one.handled for one in market.problems())

@@ -50,7 +50,8 @@ def test_a_process_that_needs_too_much_memory_ends_and_says_so() -> None:
     done = subprocess.run([sys.executable, "-c", code], input=large, capture_output=True, cwd=SOURCE, check=False)
     assert (
         _describe_failure(done.returncode, done.stderr.decode())
-        == "memory ran out: the search needs more than 512 MiB, or less was available"
+        == "memory ran out: either the search exceeded its limit of 512 MiB, or the daemon's host or container has "
+        "too little free memory"
     )
 
 

@@ -173,7 +173,7 @@ class Team(Migration):
         calls = {call["action"] for call in sandbox.ec2.admin("/_calls", method="GET")}
         assert not [action for action in calls if not action.startswith(("Describe", "Get"))]
         [note] = re.findall(r"^\S.*", done.stderr, re.MULTILINE)
-        assert note.startswith("note: the memory that pods use is not known"), "simulated kubelets serve nothing"
+        assert note.startswith("note: the pods' memory usage is not known"), "simulated kubelets serve nothing"
         return done.stdout
 
     def bill(self) -> float:

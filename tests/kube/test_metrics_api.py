@@ -91,9 +91,7 @@ def test_failing_kubelet_is_reported(tmp_path):
 def test_without_permission_few_kubelets_are_queried_and_usage_is_reported_as_unknown(tmp_path):
     with serving({METRICS: 404}, tmp_path, otherwise=403) as (api, asked):
         use = measure_pods(api, ready(*map(str, range(500))))
-    assert use.note.startswith(
-        "the memory that pods use is not known: the cluster has no metrics API, and the kubelets"
-    )
+    assert use.note.startswith("the pods' memory usage is not known: the cluster has no metrics API, and the kubelets")
     assert len(asked) <= 1 + MAX_PARALLEL_KUBELETS
 
 

@@ -181,7 +181,7 @@ def test_without_an_administrators_kubeconfig_a_good_token_suffices(admin: Path,
     absent = admin.with_name("absent.conf")
 
     assert "nothing to do" in ensure_credential(absent, target, NOW)
-    with pytest.raises(IdentityError, match=r"expired, and there is no .*absent\.conf with which to create one"):
+    with pytest.raises(IdentityError, match=r"expired, and Joinery cannot create new .* has no .*absent\.conf"):
         ensure_credential(absent, target, NOW + timedelta(days=2))
 
 

@@ -318,13 +318,14 @@ POOL_CASES = (
     ),
     pool(f"{T}.taints[0].key: must not be empty", (f"{T}.taints", [{"key": "", "effect": "NoSchedule"}])),
     pool(
-        f"{T}.taints: a key and effect may occur only once in taints and startupTaints together",
+        f"{T}.taints: duplicate taint: each key:effect pair may appear only once across taints and startupTaints",
         (f"{T}.taints", [{"key": "a", "effect": "NoSchedule"}]),
         (f"{T}.startupTaints", [{"key": "a", "effect": "NoSchedule", "value": "b"}]),
         server=False,
     ),
     pool(
-        "metadata.annotations: joinery.sh/time-zone is not a time zone that this system knows (example: Asia/Seoul)",
+        "metadata.annotations: the value of joinery.sh/time-zone is not a time zone in this host's IANA time zone "
+        "database (example: Asia/Seoul)",
         ("metadata.annotations", {"joinery.sh/time-zone": "Asia/Atlantis"}),
         server=False,
     ),
@@ -369,8 +370,8 @@ CLASS_CASES = (
         ("spec.securityGroupSelectorTerms", [{"name": "sg-0123456789abcdef0"}]),
     ),
     node_class(
-        'spec.amiSelectorTerms[0].owner: "canonical" is not an owner of images '
-        "(an account id, self, amazon or aws-marketplace)",
+        'spec.amiSelectorTerms[0].owner: "canonical" is not an AMI owner '
+        "(an AWS account ID, self, amazon or aws-marketplace)",
         ("spec.amiSelectorTerms", [{"name": "ubuntu*", "owner": "canonical"}]),
     ),
     node_class(
@@ -555,8 +556,8 @@ CLASS_CASES = (
         server=False,
     ),
     node_class(
-        "spec.kubelet.registerWithTaints: must not be set: a node registers with the unregistered taint, and gets the "
-        "NodePool's taints later, so set taints in the NodePool",
+        "spec.kubelet.registerWithTaints: must not be set: Joinery registers nodes with its own taint, which keeps "
+        "pods off a new node until the node is set up, so set taints in the NodePool (spec.template.spec.taints)",
         ("spec.kubelet", {"registerWithTaints": []}),
         server=False,
     ),

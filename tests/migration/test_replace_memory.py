@@ -64,7 +64,10 @@ def test_replace_is_rejected_if_the_pods_would_run_out_of_memory_elsewhere(serve
     said = " ".join(done.stderr.split())
     assert done.exit_code == 1
     assert "node a cannot be replaced" in said
-    assert "default/prometheus: it counts as 2560Mi of memory based on its measured usage, and requests none" in said
+    assert (
+        "default/prometheus: Joinery counts it as 2560Mi of memory based on its measured usage, "
+        "but it requests none" in said
+    )
     with KubeApi.from_kubeconfig(str(tmp_path / "admin.conf")) as api:
         assert not list_items(api, api_paths.nodes(), {"labelSelector": names.REPLACE_LABEL})
 

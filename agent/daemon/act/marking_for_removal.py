@@ -77,7 +77,10 @@ def _keep_node_for_pod(context: EffectContext, node_name: str, new_pod: Pod) -> 
     if not isinstance(node, Node):
         return
     lift_disrupted_taint(context, node)
-    message = f"pod {new_pod.key} was scheduled on node {node_name} in the meantime, so the node is not removed"
+    message = (
+        f"the removal of node {node_name} is canceled, because pod {new_pod.key} was scheduled on the node after "
+        "Joinery had found it empty. No action is needed"
+    )
     context.events.publish("Node", node_name, Reason("DisruptionBlocked", message), uid=node.meta.uid)
 
 

@@ -132,7 +132,8 @@ CLASS_RULES: Final = (
         at="networkInterfaces",
     ),
     CrossFieldRule(
-        "sourceDestCheck cannot be false with several networkInterfaces: EC2 sets it only for an instance with one",
+        "sourceDestCheck cannot be false with several networkInterfaces: EC2 can set this attribute only on an "
+        "instance with a single network interface",
         is_valid=lambda spec: spec.source_dest_check is not False or len(spec.network_interfaces) <= 1,
         reads=("networkInterfaces", "sourceDestCheck"),
         at="sourceDestCheck",

@@ -31,21 +31,25 @@ def class_notes(spec: EC2NodeClassSpec, annotations: Mapping[str, str] | None = 
     notes = []
     if spec.associate_public_ip_address and len(spec.network_interfaces) > 1:
         notes.append(
-            "spec.associatePublicIPAddress: EC2 assigns no public IP to instances with several network interfaces"
+            "spec.associatePublicIPAddress: has no effect, because EC2 assigns no public IP to instances with "
+            "several network interfaces"
         )
     if spec.family not in SUPPORTED:
-        notes.append(f"spec.amiFamily: {spec.family} exists only for EKS; such nodes cannot join a kubeadm cluster")
+        notes.append(
+            f"spec.amiFamily: {spec.family} exists only for EKS; such nodes cannot join a kubeadm cluster, so choose "
+            "another amiFamily"
+        )
     hop_limit = spec.metadata_options.http_put_response_hop_limit
     if hop_limit > 1:
         notes.append(
-            f"spec.metadataOptions.httpPutResponseHopLimit: at {hop_limit}, pods can reach the instance metadata "
-            "service, and so use the node's IAM role"
+            f"spec.metadataOptions.httpPutResponseHopLimit: a hop limit of {hop_limit} lets pods reach the instance "
+            "metadata service and use the node's IAM role; set it to 1 unless your pods need that access"
         )
     notes += [f"spec.userData: {note}" for note in user_data_notes(spec.family, spec.user_data or "")]
     if spec.instance_store_policy is not None and spec.family == "Custom":
         notes.append(
-            "spec.instanceStorePolicy: with amiFamily Custom, userData must combine the local disks itself; Joinery "
-            "counts them as ephemeral storage"
+            "spec.instanceStorePolicy: with amiFamily Custom, your userData must combine and mount the instance "
+            "store disks, because Joinery counts them as ephemeral storage but does not set them up"
         )
     if note := _disk_note(spec):
         notes.append(note)
@@ -76,9 +80,9 @@ def _disk_note(spec: EC2NodeClassSpec) -> str:
     if not ebs_mappings or maps_kubelet_disk:
         return ""
     return (
-        f"spec.blockDeviceMappings: no deviceName is {' or '.join(devices)}, where images of {spec.family} keep the "
-        "kubelet's directory, so these disks give pods no more space; if your image keeps that directory on one of "
-        "these disks, mark that disk rootVolume: true"
+        f"spec.blockDeviceMappings: these disks give pods no more space, because {spec.family} images keep the "
+        f"kubelet's directory on {' or '.join(devices)}, and no entry has that deviceName; change the deviceName, or, "
+        "if your image keeps that directory on one of these disks, set rootVolume: true on that disk"
     )
 
 
@@ -95,8 +99,9 @@ def pool_notes(spec: NodePoolSpec) -> tuple[str, ...]:
     group_has_version = "/" in ref.group  # that is a validation error already
     if (ref.group, ref.kind) != _EC2NODECLASS_GROUP_AND_KIND and not group_has_version:
         notes.append(
-            f"spec.template.spec.nodeClassRef: {ref.kind} of {ref.group} belongs to another program; Joinery reads it "
-            f"as EC2NodeClass {ref.name} of karpenter.k8s.aws"
+            f"spec.template.spec.nodeClassRef: Joinery does not support the kind {ref.kind} in the API group "
+            f"{ref.group}, and uses EC2NodeClass {ref.name} instead; set kind: EC2NodeClass and group: "
+            "karpenter.k8s.aws"
         )
     return tuple(notes)
 
@@ -109,8 +114,8 @@ def _key_note(requirement: PoolRequirement, path: str) -> str:
     if canonical_key == key or key in ALIASES:
         return ""
     return (
-        f"{path}: {key} is a label of EKS Auto Mode; Joinery reads it as {canonical_key}, and pods must select the "
-        "latter label"
+        f"{path}: {key} is a label of EKS Auto Mode; Joinery reads it as {canonical_key}, so use {canonical_key} in "
+        "your pods' nodeSelector and node affinity"
     )
 
 

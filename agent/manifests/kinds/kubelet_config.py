@@ -119,8 +119,8 @@ def _check_if_reserve_expression(value: object) -> object:
 
 def _reject_taints(_value: object) -> None:
     raise validation_error(
-        "must not be set: a node registers with the unregistered taint, and gets the NodePool's taints later, so set "
-        "taints in the NodePool"
+        "must not be set: Joinery registers nodes with its own taint, which keeps pods off a new node until the node "
+        "is set up, so set taints in the NodePool (spec.template.spec.taints)"
     )
 
 

@@ -360,8 +360,8 @@ def test_nodeclass_ref_to_foreign_kind_is_noted(tmp_path: Path) -> None:
     other = pool()
     other["spec"]["template"]["spec"]["nodeClassRef"] = {"group": "a.example", "kind": "OtherClass", "name": "x"}
     assert (
-        "NodePool/default: spec.template.spec.nodeClassRef: OtherClass of a.example belongs to another program; "
-        "Joinery reads it as EC2NodeClass x of karpenter.k8s.aws"
+        "NodePool/default: spec.template.spec.nodeClassRef: Joinery does not support the kind OtherClass in the "
+        "API group a.example, and uses EC2NodeClass x instead; set kind: EC2NodeClass and group: karpenter.k8s.aws"
     ) in run(*world(tmp_path, other)).stderr
 
 
@@ -465,8 +465,14 @@ def test_directory_expands_to_its_top_level_manifests(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "line"),
     [
-        (["-f", "-", "-f", "-"], "standard input (-) can be read only once; put one of the two into a file"),
-        (["-f", "-", "--catalog", "-"], "standard input (-) can be read only once; put one of the two into a file"),
+        (
+            ["-f", "-", "-f", "-"],
+            "standard input (-) can be read only once, but - was given more than once; pass the other input as a file",
+        ),
+        (
+            ["-f", "-", "--catalog", "-"],
+            "standard input (-) can be read only once, but - was given more than once; pass the other input as a file",
+        ),
         (["-f", ""], "a file name is empty"),
         (["-f", "-", "--catalog", ""], "a file name is empty"),
     ],

@@ -86,7 +86,7 @@ def test_workload_with_memory_leak_gets_no_suggested_request(shop):
 def test_unmeasured_memory_usage_is_reported_as_unknown_not_zero(shop):
     run(shop, "unrequested")
     assert advice(shop) is None
-    assert "the memory that pods use is not known" in shop.joinery("workloads").stderr
+    assert "the pods' memory usage is not known" in shop.joinery("workloads").stderr
     assert json.loads(of_files([workload("api")], "-o", "json").stdout)["lowMemoryRequests"] is None
     run(shop, "generous", "100Mi", requests="1Gi")
     assert advice(shop) == []

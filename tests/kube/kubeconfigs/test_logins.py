@@ -66,7 +66,9 @@ REFUSED = {
     r"Expected `str`, got `array` - at `\$.token`": config(f"token: [{TOKEN}]"),
     'user "a" is malformed': config(TOKEN),
     "would be anonymous": config(f"tokn: {TOKEN}"),
-    "no token, certificate or login program": config(f"token: {TOKEN}").replace("  user:\n", "  usr:\n"),
+    "no token, client certificate or exec credential plugin": config(f"token: {TOKEN}").replace(
+        "  user:\n", "  usr:\n"
+    ),
     'no user "b"; it has a': config(f"token: {TOKEN}").replace("user: a", "user: b"),
     'several users named "a"': config(f"token: {TOKEN}\n- {{name: a, user: {{token: other}}}}"),
     "impersonates": config(f"token: {TOKEN}\n    as: viewer"),

@@ -267,7 +267,12 @@ def test_eks_auto_mode_labels_are_mapped_to_karpenters_with_a_warning() -> None:
 
 def test_block_device_mappings_without_the_root_device_get_a_warning() -> None:
     notes = parse_node_class(changed(CLASS, ("spec.blockDeviceMappings", [disk("/dev/xvda")]))).notes
-    assert [note.partition(",")[0] for note in notes] == ["spec.blockDeviceMappings: no deviceName is /dev/sda1"]
+    assert [note.partition(";")[0] for note in notes] == [
+        (
+            "spec.blockDeviceMappings: these disks give pods no more space, because Ubuntu images keep the kubelet's "
+            "directory on /dev/sda1, and no entry has that deviceName"
+        )
+    ]
     assert parse_node_class(changed(CLASS, ("spec.blockDeviceMappings", [disk("/dev/sda1")]))).notes == ()
 
 
