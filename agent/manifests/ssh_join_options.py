@@ -39,7 +39,8 @@ def _check_label_key(key: str) -> str:
     is_exempt = _is_in_domains(domain, _KUBELET_DOMAINS) or key in _KUBELET_LABELS
     if _is_in_domains(domain, _KUBERNETES_DOMAINS) and not is_exempt:
         raise validation_error(
-            f"{key} cannot be set by the kubelet; set it once the node has joined: kubectl label node"
+            f"{key} is a label that Kubernetes does not let a kubelet set on its own node; add the label after the "
+            "node has joined, with kubectl label node"
         )
     return key
 

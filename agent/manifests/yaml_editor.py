@@ -72,7 +72,9 @@ def find_edits(original: str, patches: _Patches, added: Sequence[object] = ()) -
     except ValueError, yaml.YAMLError:
         has_desired_values = False
     if not has_desired_values:
-        raise NotEditable("the fields to change are not written plainly, for example with anchors or aliases")
+        raise NotEditable(
+            "the fields to change use YAML syntax that Joinery cannot edit safely, such as anchors or aliases"
+        )
     return edits
 
 

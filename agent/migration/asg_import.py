@@ -130,20 +130,21 @@ def import_group(
         manifests.append(class_manifest(variant_name, class_spec, target_groups))
         if class_spec != node_class.spec:
             notes.append(
-                f"new nodes reserve {SYSTEM_RESERVED_MEMORY} for the system; a pod that requests nearly all of an old "
-                "node's memory then needs a larger instance type"
+                f"new nodes reserve {SYSTEM_RESERVED_MEMORY} of memory for the operating system (systemReserved); a "
+                "pod that requests nearly all of an old node's memory then needs a larger instance type"
             )
     if len(variants) > 1:
         notes.append(
             f"the group uses {len(variants)} launch templates or images, and each became a NodePool; each NodePool "
-            "can grow to the size of the whole group"
+            "can grow to the size of the whole group, so lower their spec.limits if the total must stay within the "
+            "group's maximum size"
         )
 
     if network_ids := _subnet_and_security_group_ids(manifests):
         notes.append(
-            "Joinery's IAM policy requires a tag on the subnets and security groups: "
-            f"`aws ec2 create-tags --resources {shell_quote(*network_ids)} --tags "
-            "Key=karpenter.sh/discovery,Value=CLUSTER`"
+            "Joinery's IAM policy allows launches only with tagged subnets and security groups. To tag them, replace "
+            f"CLUSTER with your cluster's name and run: `aws ec2 create-tags --resources {shell_quote(*network_ids)} "
+            "--tags Key=karpenter.sh/discovery,Value=CLUSTER`"
         )
     notes += behavior_notes(group, descriptions)
     unique_notes = tuple(dict.fromkeys(notes))  # several variants may cause the same note
@@ -300,8 +301,8 @@ def _instance_type_requirements(
     ]
     if len(attribute_sets) > 1:
         notes.append(
-            "the group has several sets of attributes (InstanceRequirements); the NodePool uses the first, so create "
-            "a NodePool for each of the others"
+            "the group has several sets of instance type attributes (InstanceRequirements); the NodePool uses the "
+            "first, so create a NodePool for each of the others"
         )
 
     attributes = None
@@ -321,14 +322,18 @@ def _instance_type_requirements(
     if not instance_types and template.get("InstanceType"):
         instance_types = [str(template["InstanceType"])]
     if not instance_types:
-        notes.append("the group names no instance type, so any type may be launched")
+        notes.append(
+            "the group names no instance type, so the NodePool allows any type. To restrict the types, add a "
+            "requirement to the NodePool"
+        )
         return _architecture_requirements(node_class)
 
     type_architectures = architectures_of(instance_types)
     if node_class.architecture and type_architectures and node_class.architecture not in type_architectures:
         notes.append(
             f"the group's instance types are {', '.join(sorted(type_architectures))}, but its AMI seems to be "
-            f"{node_class.architecture}"
+            f"{node_class.architecture}, and an AMI boots only on its own architecture. Check spec.amiSelectorTerms "
+            "and the NodePool's instance types"
         )
     return [require(names.INSTANCE_TYPE, "In", *dict.fromkeys(instance_types))]
 
@@ -398,7 +403,8 @@ def _limits(
         return {"nodes": int(share.size // weights[0])}
     notes.append(
         "the group's instance types have weights (WeightedCapacity), which a NodePool does not support; "
-        "spec.limits.nodes is calculated as if every node had the greatest weight"
+        "spec.limits.nodes is calculated as if every node had the greatest weight, so check that this limit allows "
+        "enough nodes"
     )
     return {"nodes": max(1, int(share.size // max(weights))) if share.size else 0}
 

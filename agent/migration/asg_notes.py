@@ -44,8 +44,8 @@ def behavior_notes(group: Description, descriptions: AwsDescriptions) -> Iterato
     health_checks = [check.strip() for check in str(group.get("HealthCheckType") or "").split(",")]
     if unsupported_checks := [check for check in health_checks if check and check not in _SUPPORTED_HEALTH_CHECKS]:
         yield (
-            f"the group also replaces instances by the health check {', '.join(unsupported_checks)}; Joinery replaces "
-            "nodes that stay NotReady or fail EC2's status checks"
+            f"the group also replaces instances that fail the health check {', '.join(unsupported_checks)}, which "
+            "Joinery does not use; Joinery replaces nodes that stay NotReady or fail EC2's status checks"
         )
 
     if group.get("NewInstancesProtectedFromScaleIn") or "Terminate" in suspended_processes(group):
@@ -79,8 +79,9 @@ def _size_notes(group: Description) -> Iterator[str]:
         yield f"the group keeps at least {instances} (minSize); Joinery removes nodes that no pod needs. {advice}"
     if group.get("WarmPoolConfiguration"):
         yield (
-            f"the group has a warm pool; Joinery keeps no stopped instances. The annotation {names.HEADROOM} keeps "
-            "free capacity on running nodes, at their full price; to let new nodes join sooner: `joinery ami bake`"
+            "the group has a warm pool, which is not carried over, because Joinery keeps no stopped instances. To "
+            f"keep spare capacity on running nodes, at their full price, annotate the NodePool with {names.HEADROOM}; "
+            "to let new nodes join sooner, build an AMI with the packages preinstalled: `joinery ami bake`"
         )
 
 
@@ -91,16 +92,17 @@ def _attachment_notes(group_name: str, descriptions: AwsDescriptions) -> Iterato
         yield f"the lifecycle hook {hook.get('LifecycleHookName')} {advice}"
     for action in descriptions.attachments_of("ScheduledUpdateGroupActions", group_name):
         yield (
-            f"the scheduled action {action.get('ScheduledActionName')} is not carried over; the annotations "
-            f"{names.HEADROOM} and {names.CLOSED_WINDOWS} support schedules"
+            f"the scheduled action {action.get('ScheduledActionName')} is not carried over; to scale on a schedule, "
+            f"annotate the NodePool with {names.HEADROOM} (spare capacity at set times) or {names.CLOSED_WINDOWS} (no "
+            "nodes at set times)"
         )
     for policy in descriptions.attachments_of("ScalingPolicies", group_name):
         yield (
             f"the scaling policy {policy.get('PolicyName')} is not carried over; Joinery launches nodes for pending "
-            "pods"
+            "pods instead, so to scale on a metric, use a HorizontalPodAutoscaler"
         )
     if subcommands := descriptions.missing_subcommands():
         yield (
-            "the group may have lifecycle hooks, scheduled actions or scaling policies that were not read; see aws "
-            f"autoscaling {', '.join(subcommands)}"
+            "the group may have lifecycle hooks, scheduled actions or scaling policies that the import did not read; "
+            f"check for them with aws autoscaling {', '.join(subcommands)}"
         )

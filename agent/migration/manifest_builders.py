@@ -95,7 +95,10 @@ def pool_labels(tags: Mapping[str, Description], node_labels: Mapping[str, str],
         if key.startswith(_FOREIGN_LABEL_PREFIXES) or find_label_restriction(key):
             notes.append(f"the label {key}={value} belongs to another autoscaler or to EKS, and is not carried over")
         elif not is_valid_label(key, value):
-            notes.append(f"the label {key}={value} of the group's tags is not valid, and is not carried over")
+            notes.append(
+                f"the label {key}={value} from the group's tags is not a valid Kubernetes label, and is not carried "
+                "over"
+            )
         else:
             labels[key] = value
     return labels
@@ -113,7 +116,10 @@ def pool_taints(
     for taint in candidates:
         key = taint["key"]
         if key.startswith(_CONTROLLER_TAINT_PREFIXES) and not is_startup_taint(key):
-            notes.append(f"the taint {key} is not carried over: a controller adds and removes it")
+            notes.append(
+                f"the taint {key} is not carried over: a controller adds and removes this taint as needed, so the "
+                "NodePool must not set it"
+            )
             continue
         first = taints_by_key_and_effect.setdefault((key, taint["effect"]), taint)
         if first != taint:

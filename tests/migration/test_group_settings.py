@@ -141,7 +141,12 @@ def test_preferences_and_hardware_without_a_field_are_named() -> None:
     interfaces = [{"DeviceIndex": 0, "Groups": ["sg-1"]}, {"DeviceIndex": 1, "Groups": ["sg-2"]}]
     data = template(CpuOptions={"AmdSevSnp": "enabled"}, NetworkInterfaces=interfaces)
     found = of(group(**mixed(*attributes, OnDemandAllocationStrategy="prioritized")), data)
-    for words in ("several sets of attributes", "in the order listed", "SEV-SNP", "additional network interfaces"):
+    for words in (
+        "several sets of instance type attributes",
+        "in the order listed",
+        "SEV-SNP",
+        "additional network interfaces",
+    ):
         assert said(found, words)
     assert "instance-memory Gte" not in requirements(found)
 

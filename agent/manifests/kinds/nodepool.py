@@ -214,7 +214,8 @@ class NodePoolManifest(SpecModel):
     RULES = (
         SHORT_NAME_RULE,
         CrossFieldRule(
-            f"{names.TIME_ZONE} is not a time zone that this system knows (example: Asia/Seoul)",
+            f"the value of {names.TIME_ZONE} is not a time zone in this host's IANA time zone database (example: "
+            "Asia/Seoul)",
             is_valid=_has_valid_time_zone,
             reads=("metadata",),
             at="metadata.annotations",

@@ -121,8 +121,8 @@ def pool_omissions(spec: NodePoolSpec) -> Iterator[str]:
     is_static = spec.replicas is not None  # its size is fixed, so it needs no limits
     if not spec.limits and not is_static:
         yield (
-            "spec.limits: not set, so only the settings maxNodes and maxPricePerHour limit this NodePool; "
-            "add some, such as limits: {cpu: 100}"
+            "spec.limits: not set, so only the settings maxNodes and maxPricePerHour limit this NodePool; add a "
+            "limit, such as limits: {cpu: 100}"
         )
 
     # A label in the template constrains the nodes just like a requirement with the operator In.
@@ -170,14 +170,17 @@ def _resource_mistake(name: str) -> str:
         hint = f"did you mean {suggestion}?"
     else:
         hint = f"one of {', '.join(_STANDARD_RESOURCES)}, or a device such as {_DEVICE_RESOURCES[0]}"
-    return f"no node has this resource, so nothing is limited ({hint})"
+    return f"no node has this resource, so this limit has no effect ({hint})"
 
 
 def _amount_mistake(resource: str, amount: str) -> str:
     """Return a message if the amount, which must be a valid quantity, seems to be in the wrong unit; otherwise ""."""
     has_byte_suffix = amount.endswith(("i", "M", "G"))
     if resource in {CPU, "nodes"} and has_byte_suffix:
-        return f"{amount} is an amount of bytes; write a plain number, such as {amount.rstrip('KMGTPEi')}"
+        return (
+            f"{amount} has a unit for bytes, but this resource is not measured in bytes; write a plain number, such as "
+            f"{amount.rstrip('KMGTPEi')}"
+        )
     if resource in {MEMORY, EPHEMERAL_STORAGE} and 0 < parse_amount(amount) < _MIB:
         if amount.endswith("m"):
             return f"{amount} is {amount[:-1]} thousandths of a byte (write {amount[:-1]}Mi)"

@@ -303,8 +303,9 @@ def find_cgroup_v1_problem(aliases: Iterable[str | None], kubernetes_minor: str)
         major = version.partition(".")[0]
         if major.isdecimal() and int(major) < source.cgroup_v2_from:
             return (
-                f"the images of {alias} have cgroup v1, on which the kubelet does not start from Kubernetes "
-                f"1.{_FIRST_MINOR_WITHOUT_CGROUP_V1} on; use {alias.partition('@')[0]}@{source.latest[0]}"
+                f"the images of {alias} use cgroup v1, on which the kubelet of Kubernetes "
+                f"1.{_FIRST_MINOR_WITHOUT_CGROUP_V1} and later does not start; use "
+                f"{alias.partition('@')[0]}@{source.latest[0]}"
             )
     return ""
 

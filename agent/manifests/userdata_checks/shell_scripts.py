@@ -65,7 +65,8 @@ def find_interpreter_problem(family: str, script: str) -> str:
         can_use_python3 = interpreter == "python" and interpreter not in missing_in_family
         substitute = "python3" if can_use_python3 else "bash"
         return (
-            f"images of {family} have no {interpreter}; write #!/usr/bin/env {substitute}, or install it into an image"
+            f"images of {family} have no {interpreter}; write #!/usr/bin/env {substitute}, or use your own AMI with "
+            f"{interpreter} installed"
         )
     return ""
 

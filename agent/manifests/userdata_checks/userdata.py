@@ -78,7 +78,8 @@ def read_user_data(family: str, text: str) -> UserData:
         return UserData()
     if REMOVED_SECRET in whole_text(text):
         raise InvalidUserData(
-            f"userData contains {REMOVED_SECRET}, where the import left out a secret; replace this placeholder"
+            f"userData contains {REMOVED_SECRET}, a placeholder for a secret that joinery import did not copy; "
+            "replace the placeholder with the value, or with a command that fetches the value"
         )
 
     family_format = BY_NAME[family].user_data
@@ -145,7 +146,10 @@ def user_data_notes(family: str, text: str) -> Iterator[str]:
     family_format = BY_NAME[family].user_data
     eks_program = _find_eks_program(content)
     if eks_program is not None and family_format == "cloud-init":
-        yield f"{eks_program} exists only on EKS's images; remove it, since nodes join without it"
+        yield (
+            f"{eks_program} exists only on EKS's images; remove that call from userData, because Joinery joins nodes "
+            "with kubeadm"
+        )
 
     is_bottlerocket = BY_NAME[family].is_bottlerocket
     may_control_join = is_bottlerocket or calls_kubeadm_join(content) or "JoinConfiguration" in content
@@ -153,10 +157,11 @@ def user_data_notes(family: str, text: str) -> Iterator[str]:
         return
     if has_token(content):
         fix = "remove it" if is_bottlerocket else "write $BOOTSTRAP_TOKEN, which each instance reads at boot"
-        yield f"it contains a join token, which expires after 24 hours by default; {fix}"
+        yield (f"contains a hard-coded bootstrap token, which expires after 24 hours by default; {fix}")
     if script_sets_host_name(content) or config_sets_host_name(text):  # the latter needs the separate parts
         yield (
-            "it changes the hostname, but nodes are named by instance ID (setting nodeName); remove the hostname change"
+            "changes the hostname, but Joinery names nodes by instance ID (see the setting nodeName); remove the "
+            "hostname change"
         )
 
 

@@ -73,6 +73,6 @@ ImageOwner = Annotated[
     str,
     Matching(
         "[0-9]+|self|amazon|aws-marketplace|aws-backup-vault",
-        "an owner of images (an account id, self, amazon or aws-marketplace)",
+        "an AMI owner (an AWS account ID, self, amazon or aws-marketplace)",
     ),
 ]

@@ -39,7 +39,7 @@ def findings(cluster, session):
 
 
 def test_control_plane_can_launch_instances_and_worker_can_only_read_token(cluster, session_on, world, tmp_path):
-    assert "so the daemon's policy names the control plane's instances" in grant(cluster, tmp_path).stderr
+    assert "IAM policy is restricted to the current control-plane instances" in grant(cluster, tmp_path).stderr
     daemon, worker = (session_on(cluster.instances[name]) for name in ("control-plane", "worker-1"))
     request = world.request()
 

@@ -63,7 +63,9 @@ def test_stored_nodepool_with_an_unknown_limit_still_works_and_gets_a_warning() 
     stored = changed(POOL, ("spec.limits", {"CPU": 4, "nodes": 2}), ("metadata.uid", "1234"))
     pool = parse_node_pool(stored)
     assert (pool.faults, pool.limits["nodes"]) == ((), 2)
-    assert pool.notes == ("spec.limits.CPU: no node has this resource, so nothing is limited (did you mean cpu?)",)
+    assert pool.notes == (
+        "spec.limits.CPU: no node has this resource, so this limit has no effect (did you mean cpu?)",
+    )
     done = check(stored)
     assert (done.exit_code, done.stderr) == (0, f"note: -: NodePool/pool: {pool.notes[0]}\n")
 
@@ -108,7 +110,7 @@ def test_check_warns_that_a_nodepool_without_a_capacity_type_launches_spot() -> 
     [
         ({"systemReserved": {"memory": "512m"}}, "systemReserved.memory: 512m is 512 thousandths of a byte"),
         ({"kubeReserved": {"memory": 512}}, "kubeReserved.memory: needs a unit"),
-        ({"kubeReserved": {"cpu": "100Mi"}}, "kubeReserved.cpu: 100Mi is an amount of bytes"),
+        ({"kubeReserved": {"cpu": "100Mi"}}, "kubeReserved.cpu: 100Mi has a unit for bytes"),
         ({"evictionHard": {"memory.available": "100m"}}, "evictionHard[memory.available]: 100m is 100 thousandths"),
         ({"systemReserved": "512m"}, "spec.kubelet.systemReserved: must be"),
     ],

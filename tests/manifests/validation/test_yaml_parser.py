@@ -10,7 +10,7 @@ import yaml
 from agent.manifests import load_documents
 from tests.manifests.cases import Json
 
-TEMPLATE = "has {{ of a template; render it first, for example with helm template"
+TEMPLATE = "contains {{, so the file looks like an unrendered template; render it first, for example with helm template"
 
 
 def only(text: str) -> Json:
