@@ -271,7 +271,7 @@ def _stuck_static_nodes(
 def _stuck_by_pod(old_node: Candidate, pod: PodKey, failure: SchedulingFailure | None) -> Obstacle:
     """Return the obstacle for a node whose pod gets no other node. ``failure`` is None if launches are suspended."""
     if failure is None:
-        message = f"its pod {pod} needs a new node first, and launches are currently suspended"
+        message = f"its pod {pod} needs a new node first, and Joinery cannot launch nodes at the moment"
         return Obstacle(
             DisruptionBlocker(f"Pod {pod}", message, kind=BlockerKind.NO_TARGET_NODE), may_be_temporary=True
         )
@@ -295,7 +295,7 @@ def _stuck_by_displaced_or_bare_pods(
     """Yield all nodes if their pods displace another planned pod, and otherwise those with a pod without controller."""
     for candidate in nodes:
         if displaced:
-            message = f"its pods would use the capacity that is reserved for pod {displaced[0].pod}"
+            message = f"the node's pods, if moved, would use the capacity that is reserved for pod {displaced[0].pod}"
             blocker = DisruptionBlocker(f"Pod {displaced[0].pod}", message, kind=BlockerKind.NO_TARGET_NODE)
             yield candidate, Obstacle(blocker, may_be_temporary=True)
         elif pod := first_bare_pod(candidate.pods):
@@ -322,8 +322,8 @@ def _endless_drains(
         competitor = next((pod for pod in pending_pods if pod.requests.fits_in(candidate.node.allocatable)), None)
         if competitor is not None and any(is_serving_replica(cluster, pod) for pod in candidate.pods):
             message = (
-                f"pod {competitor.key} is pending at the NodePool's limit, "
-                "and would use the replacement node's capacity"
+                f"pod {competitor.key} is pending at the NodePool's limit, and would use the replacement node's "
+                "capacity before this node's pods could move there"
             )
             yield candidate, DisruptionBlocker(f"Pod {competitor.key}", message, kind=BlockerKind.NO_REPLACEMENT)
 

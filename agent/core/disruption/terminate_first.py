@@ -101,7 +101,7 @@ def _try_to_terminate(conditions: _Conditions, candidate: Candidate, limit: str)
         _reword_blocker(plan, candidate, method, f"{limit}, and it cannot be removed first: {drain_obstacle}")
         return False
     cause = method.why_disrupt(plan.cluster, candidate)
-    message = f"{cause}; it is removed before its replacement is launched, because {limit}"
+    message = f"{cause}; the node is removed before its replacement is launched, because {limit}"
     _terminate(plan, candidate, Reason(method.reason, message))
     return True
 
@@ -299,7 +299,10 @@ def _with_freed_slot(
 def _reword_blocker(plan: DisruptionPlanBuilder, candidate: Candidate, method: DisruptionMethod, message: str) -> None:
     """Replace the message that the method has recorded for the blocked node, and add what the user can do."""
     if why_replacement_needs_slot(candidate.claim, candidate.pool):
-        advice = "allow one more node, in the NodePool's limits.nodes or in the EC2 capacity reservation"
+        advice = (
+            "to make room for the replacement, allow one more node in the NodePool's limits.nodes or in the EC2 "
+            "capacity reservation"
+        )
     else:
         advice = "raise that setting"  # maxNodes or maxPricePerHour, which the message names
     for index, entry in enumerate(plan.blocked):

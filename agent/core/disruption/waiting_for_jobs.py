@@ -93,7 +93,9 @@ def _taint_for_disruption(node: Node, finishing: _FinishingNode) -> _TaintChange
 def _taint_for_jobs_only(node: Node) -> _TaintChange | None:
     if has_job_node_taint(node):
         return None
-    reason = Reason("StatusChanged", f"node {node.name} runs only Jobs, so long-running pods are kept off it")
+    reason = Reason(
+        "StatusChanged", f"node {node.name} runs only Jobs, so Joinery taints the node to keep long-running pods off it"
+    )
     return _TaintChange(names.FINISHING_JOBS_ONLY, reason)
 
 
@@ -252,7 +254,10 @@ def _waiting_entry(candidate: Candidate, reason: ReasonCode, deadline_entry: Blo
     if deadline_entry is not None:
         until = deadline_entry.until
         deadline_name = policy_of(deadline_entry.reason).deadline_name
-        message += f"; because of {deadline_name}, the drain can begin anyway at {until:%Y-%m-%d %H:%M} UTC"
+        message += (
+            f"; because of {deadline_name}, the drain can begin anyway at {until:%Y-%m-%d %H:%M} UTC, even if pods "
+            "have not finished"
+        )
     return BlockedNode(
         candidate.node.name, reason, f"Pod {candidate.pods_to_wait_for[0].key}", message, until, BlockerKind.WORK
     )

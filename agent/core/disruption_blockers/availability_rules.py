@@ -73,8 +73,8 @@ def blocked_by_unready_replacement(cluster: ClusterState, candidate: Candidate) 
     for pod in candidate.pods:
         if is_serving_replica(cluster, pod) and replicas_of(cluster, pod.owner_uid).size == 1:
             message = (
-                f"pod {pod.key} has no second replica, and new nodes might be broken, because the replacement "
-                f"pod {unready_pod.key} is not ready"
+                f"pod {pod.key} has no second replica, so it is not moved while new nodes might be broken: the "
+                f"replacement pod {unready_pod.key}, from an earlier move, is not ready"
             )
             return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.REPLICAS)
     return None
@@ -90,7 +90,10 @@ def blocked_by_separation(cluster: ClusterState, candidate: Candidate) -> Disrup
         if old_pod is None:
             continue
         if wait := single_replica_hand_over.separation_wait(cluster, old_pod):
-            message = f"pod {old_pod.key} is being handed over, because all its replicas ran on one node"
+            message = (
+                f"pod {old_pod.key} is being handed over (it serves until a new pod is ready on another node), because "
+                "all replicas of its Deployment ran on one node"
+            )
             return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.REPLICAS, wait.until)
     return None
 
@@ -114,8 +117,8 @@ def _why_tied_to_other_pods(cluster: ClusterState, pod: Pod) -> str:
         are_all_on_this_node = replicas.count_by_node.keys() <= {pod.node_name}
         if replicas.size > 1 and are_all_on_this_node:
             explanation = (
-                "and all other replicas tolerate the node's taints, "
-                "so their replacement pods could be scheduled there again"
+                "and all other replicas tolerate the node's taints, so their replacement pods could be scheduled back "
+                "onto the node during the drain"
             )
     return explanation if explanation and is_serving_replica(cluster, pod) else ""
 
@@ -142,7 +145,10 @@ def blocked_by_returning_pods(cluster: ClusterState, *candidates: Candidate) -> 
         return None
     _pdb, protected_pods = violation
     pod = protected_pods[0]
-    message = f"pod {pod.key} and its replicas would be rescheduled on a draining node; limit their tolerations"
+    message = (
+        f"pod {pod.key} and its replicas would be rescheduled on a draining node, because they tolerate the drain's "
+        "taint; limit their tolerations to the taints that they need"
+    )
     return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.TIED_REPLICAS, cause=DowntimeCause.TIED)
 
 
@@ -201,7 +207,8 @@ def blocked_by_load_balancer_reach(cluster: ClusterState, candidate: Candidate) 
             if may_get_replacement or (has_replica and is_only_reached_replica):
                 message = (
                     f"replicas of pod {pod.key} can run on node {node.name}, where they get no requests, because that "
-                    f"node {explanation}; change that, or keep the replicas off that node with a node affinity"
+                    f"node {explanation}; make that node reachable for requests, or keep the replicas off that node "
+                    "with a node affinity"
                 )
                 return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.NO_TARGET_NODE)
     return None

@@ -44,7 +44,9 @@ ONE_WORKER: Final = "no second worker runs pods behind Services"
 """The blocker if ``has_two_serving_workers`` is false."""
 
 _MESSAGE_BY_CAUSE: Final = {
-    DowntimeCause.NOT_A_DEPLOYMENT: "only a Deployment can start a new pod before an old one stops",
+    DowntimeCause.NOT_A_DEPLOYMENT: (
+        "they do not belong to a Deployment, and only a Deployment can start a new pod before an old one stops"
+    ),
     DowntimeCause.HAND_OVER_OFF: "the setting handOver is off",
     DowntimeCause.HAND_OVER_OFF_WITH_DATA: "the setting handOver is off",
     DowntimeCause.HAND_OVER_SECONDS_ZERO: "the setting handOverSeconds is 0",
@@ -52,12 +54,12 @@ _MESSAGE_BY_CAUSE: Final = {
     DowntimeCause.VOLUME: "they use a volume or a device",
     DowntimeCause.RECREATE: "their Deployment's strategy allows no extra pod",
     DowntimeCause.AFFINITY: (
-        "their pod affinity, anti-affinity, topologySpreadConstraints or gang makes their placement depend on "
-        "other pods"
+        "their placement depends on other pods, through pod affinity, anti-affinity, topologySpreadConstraints or "
+        "gang scheduling"
     ),
     DowntimeCause.HASH_SELECTOR: f"a Service or a PodDisruptionBudget selects them by {names.POD_TEMPLATE_HASH}",
-    DowntimeCause.UNREADY: "an earlier hand-over of one of them has failed",
-    DowntimeCause.DO_NOT_DISRUPT: "an annotation such as do-not-disrupt protects one of them",
+    DowntimeCause.UNREADY: "an earlier attempt to move one replica by starting its new pod first has failed",
+    DowntimeCause.DO_NOT_DISRUPT: "an annotation such as do-not-disrupt protects one of the replicas from eviction",
     DowntimeCause.EMPTY_DIR: "they have an emptyDir that looks like data",
     DowntimeCause.NODE_DISK: "their data is on the node's disk",
     DowntimeCause.PINNED: "they may run only on that node",
@@ -225,7 +227,7 @@ def workload_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
             cause, _rule = first_cause
             return _MESSAGE_BY_CAUSE.get(cause, cause.explanation)
     if directory := fixed_worker_directory(cluster, replicas):
-        return f"they use {directory} on that node, and another node may lack those files"
+        return f"they use the hostPath directory {directory} on that node, and another node may lack those files"
     return ""
 
 
@@ -284,7 +286,10 @@ def _burst_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     for node in cluster.once(_serving_workers_oldest_first)[1:]:
         is_recent = _joined_at(node) > cluster.snapshot.now - _MAX_BURST_TIME
         if is_recent and node.meta.labels.get(names.NODEPOOL) in pool_names:
-            return f"a replica could keep the new node {node.name} running, whose consolidationPolicy is WhenEmpty"
+            return (
+                f"a replica could keep the new node {node.name} running if moved there, because that node's NodePool "
+                "removes only empty nodes (consolidationPolicy: WhenEmpty)"
+            )
     return ""
 
 

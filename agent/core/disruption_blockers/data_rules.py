@@ -115,7 +115,8 @@ def blocked_by_pinned_pod(cluster: ClusterState, candidate: Candidate) -> Disrup
         return None
     message = (
         f"pod {pod.key} can run only on this node, which it selects by {names.HOSTNAME}; remove that label from its "
-        "nodeSelector or affinity, or, if the pod only serves the node, add the pod to the setting nodePods"
+        "nodeSelector or affinity, or, if the pod is a per-node agent that is not needed once the node is gone, add "
+        "the pod to the setting nodePods"
     )
     return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.DATA, cause=DowntimeCause.PINNED)
 
@@ -173,8 +174,9 @@ def blocked_by_missing_node_pod(cluster: ClusterState, candidate: Candidate) -> 
         if not any(pdb_selects(pdb, pod) for pod in _running_pods(cluster, candidate.node)):
             pdb_name = f"PodDisruptionBudget {pdb.key}"
             message = (
-                f"{pdb_name} may guard the only copy of a volume, and its pod does not run. {_INSTANCE_MANAGER_HINT}; "
-                "delete the budget only if the data may be lost"
+                f"{pdb_name} may guard the only copy of a volume, and the Longhorn instance manager pod that it "
+                f"selects is not running. {_INSTANCE_MANAGER_HINT}; delete the budget only if losing the data is "
+                "acceptable"
             )
             return DisruptionBlocker(pdb_name, message, BlockerKind.DATA)
     return None

@@ -94,9 +94,9 @@ def blocked_by_futile_repairs(cluster: ClusterState, candidate: Candidate) -> Di
         return None
     next_repair = format_time(repairs.until, cluster.snapshot.now)
     message = (
-        f"the {repairs.tries} nodes before it were replaced for the same problem, which did not help. Fix the cause or "
-        f"add the condition to the setting repairIgnoredConditions; the next repair is after {next_repair}, or after "
-        "you edit the NodePool or its EC2NodeClass, or run `joinery resume`"
+        f"the {repairs.tries} nodes before this one were replaced for the same problem, which did not help. Fix the "
+        "cause or add the node condition to the setting repairIgnoredConditions; the next repair is after "
+        f"{next_repair}, or after you edit the NodePool or its EC2NodeClass, or run `joinery resume`"
     )
     return DisruptionBlocker(f"Node {candidate.node.name}", message, BlockerKind.BACKOFF, repairs.until)
 
@@ -120,7 +120,7 @@ def blocked_by_unready_class(cluster: ClusterState, candidate: Candidate) -> Dis
         state = "is not ready"
     else:
         return None
-    message = f"EC2NodeClass {class_name} {state}, so no node can be launched to replace it"
+    message = f"EC2NodeClass {class_name} {state}, so no node can be launched to replace this one"
     return DisruptionBlocker(f"NodePool {candidate.pool.name}", message, BlockerKind.NO_REPLACEMENT)
 
 

@@ -40,7 +40,7 @@ def blocked_by_bare_pod(cluster: ClusterState, candidate: Candidate) -> Disrupti
     pod = first_bare_pod(pod for pod in bare_pods if single_replica_hand_over.separation_wait(cluster, pod) is None)
     if pod is None:
         return None
-    message = f"pod {pod.key} has no controller, so it would not be recreated"
+    message = f"pod {pod.key} has no controller, so it would not be recreated after an eviction"
     return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.NO_CONTROLLER, cause=DowntimeCause.NO_CONTROLLER)
 
 
@@ -145,8 +145,8 @@ def blocked_by_gang(_cluster: ClusterState, candidate: Candidate) -> DisruptionB
         gang_nodes = candidate.gangs.get(gang)
         if gang_nodes and pod not in never_evicted:
             message = (
-                f"pod {pod.key} belongs to gang {gang}, which runs on {len(gang_nodes)} nodes; "
-                "moving it would restart the whole gang"
+                f"pod {pod.key} belongs to gang {gang} (pods that are scheduled all or nothing), which runs on "
+                f"{len(gang_nodes)} nodes; moving the pod would restart the whole gang"
             )
             return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.GANG, cause=DowntimeCause.GANG)
     return None
@@ -187,7 +187,7 @@ def blocked_by_recent_move(cluster: ClusterState, candidate: Candidate) -> Disru
     until, pod_key = max(recently_moved)
     # The message speaks of the workload, because the pod may also be a replica that was added during the move.
     message = (
-        f"pod {pod_key} is not moved until {format_time(until, snapshot.now)} (moveAgainAfterSeconds), "
-        "because its workload has just moved"
+        f"pod {pod_key} is not moved until {format_time(until, snapshot.now)} (the setting moveAgainAfterSeconds), "
+        "because a pod of the same workload was moved recently"
     )
     return DisruptionBlocker(f"Pod {pod_key}", message, BlockerKind.RECENT_MOVE, until)

@@ -108,7 +108,10 @@ def why_tied_to_node(pod: Pod, node_name: str) -> str:
         return f"its volume is on node {node_name}"
     is_pinned_by_selector = pod.node_selector.get(names.HOSTNAME) == node_name
     if is_pinned_by_selector or _terms_allow_only(pod.affinity_terms, node_name):
-        return f"it may run only on node {node_name}, by its label {names.HOSTNAME}"
+        return (
+            f"it may run only on node {node_name}, which its nodeSelector or node affinity selects by the label "
+            f"{names.HOSTNAME}"
+        )
     return ""
 
 

@@ -56,7 +56,8 @@ def why_database_is_needed(cluster: ClusterState, pool: NodePool, pods: Iterable
         client = work_by_namespace.get(pod.meta.namespace) or work_by_namespace.get(_ALL_NAMESPACES)
         if client is not None:
             return (
-                f"pod {pod.key} may be the database of pod {client.key}, and is not evicted until that pod has finished"
+                f"pod {pod.key} may be the database of pod {client.key}, and is not evicted until {client.key} has "
+                "finished"
             )
     return ""
 

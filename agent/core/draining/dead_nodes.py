@@ -38,8 +38,8 @@ def evict_stateless_pods(cluster: ClusterState, claim: NodeClaim) -> tuple[Actio
     reason = Reason(
         "NodeKept",
         (
-            f"node {node.name} has failed and is not removed, but this pod is stateless and does not need to wait "
-            "for the node"
+            f"node {node.name} has failed and is not removed for now; this pod is stateless, so it is taken off the "
+            "node to be recreated elsewhere"
         ),
     )
     actions: list[Action] = []

@@ -78,8 +78,8 @@ class MemoryPacer:
 
         admitted_pods = [pod for pod in pods if pod not in deferred_pods]
         message = (
-            f"pod {deferred_pods[0].key} uses more memory than it requests, "
-            "and is evicted once the pods before it are rescheduled"
+            f"pod {deferred_pods[0].key} uses more memory than it requests, so its eviction waits until the pods "
+            "evicted before it are rescheduled, to avoid overloading a node"
         )
         return admitted_pods, [DrainBlocker(message, next_at=now + SCHEDULED_WITHIN)]
 

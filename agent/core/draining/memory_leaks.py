@@ -28,7 +28,8 @@ LEAK_BACKOFF: Final = BackoffKind.MEMORY_LEAK
 MIN_SHARE_OF_NODE: Final = 0.5
 """The share of its node that a victim must have used. A smaller one may only be the neighbor of a pod that grows."""
 LEAK_FIX: Final = (
-    "roll the workload back or set a memory limit; if its pods need that much memory, set their memory request as well"
+    "roll the workload back to an earlier version or set a memory limit; if its pods need that much memory, set their "
+    "memory request as well"
 )
 LIMIT_CODES: Final = frozenset({"LimitExceeded", "MaxNodes", "MaxPricePerHour"})
 """The codes of scheduling failures that end when the user raises a limit."""
@@ -75,7 +76,10 @@ def leak_records(snapshot: Snapshot) -> Backoffs:
 
 def describe_leak(workload: str) -> str:
     """Return the message fragment that says why the workload counts as leaking."""
-    return f"{workload} keeps outgrowing its nodes, which suggests a memory leak or a heap sized by the node"
+    return (
+        f"{workload} keeps outgrowing its nodes, which suggests a memory leak, or a heap size that grows with the "
+        "node's memory"
+    )
 
 
 def failures_with_leak_advice(

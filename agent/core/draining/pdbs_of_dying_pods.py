@@ -96,7 +96,10 @@ def _exceeded_pdb(
 def _blocker(pdb: PodDisruptionBudget, dying_pod: Pod) -> DrainBlocker:
     # It never becomes overdue. If it lasts long, the drain of the dying pod's own node says why.
     node_name = dying_pod.node_name
-    return DrainBlocker(f"PodDisruptionBudget {pdb.key} still counts a pod that will be lost with node {node_name}")
+    return DrainBlocker(
+        f"PodDisruptionBudget {pdb.key} still counts a pod that will be lost with node {node_name}, so another "
+        "eviction now could leave too few pods available"
+    )
 
 
 def _is_serving(pod: Pod) -> bool:

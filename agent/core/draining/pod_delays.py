@@ -104,7 +104,7 @@ def _returned_pod_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> Drai
             overdue_at=drain.began_at + wait_timeout(cluster),
         )
     # Its template names the node, so waiting cannot help.
-    advice = "remove nodeName from its template, or list the pod in the setting nodePods"
+    advice = "remove nodeName from its template or, if it is a per-node agent, list the pod in the setting nodePods"
     return DrainBlocker(f"{message}; {advice}", overdue_at=drain.began_at)
 
 
@@ -187,10 +187,11 @@ def _describe_pdb(cluster: ClusterState, pdb: PodDisruptionBudget, blocked_pods:
     elif not pdb.blocks:
         outlook = "the eviction can proceed when more replicas are Ready"
     elif belongs_to_operator(cluster, pdb):
-        outlook = "this budget never allows an eviction, and only the operator that manages it can change that"
+        outlook = "this budget never allows an eviction, and only the operator that manages the budget can change that"
     else:
         outlook = (
-            f"this budget never allows an eviction (`kubectl edit pdb -n {shell_quote(namespace)} {shell_quote(name)}`)"
+            "this budget never allows an eviction (to change the budget: `kubectl edit pdb -n "
+            f"{shell_quote(namespace)} {shell_quote(name)}`)"
         )
 
     first_pod, *other_pods = blocked_pods

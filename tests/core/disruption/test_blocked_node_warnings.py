@@ -16,6 +16,6 @@ def plan_with(annotations):
 
 def test_maintenance_warning_has_date_and_command_that_unblocks_node():
     (warning,) = (notice.reason.message for notice in plan_with({}).notices if notice.warning)
-    assert "before 2026-11-28 12:00 UTC, when EC2 may stop it with all its pods" in warning
+    assert "before 2026-11-28 12:00 UTC, when EC2 may stop the instance with all its pods" in warning
     assert f"`kubectl annotate pod -n default debug {names.SAFE_TO_EVICT}=true --field-manager=joinery`" in warning
     assert going(plan_with({names.SAFE_TO_EVICT: "true"})) == {"workers-1": "Maintenance"}

@@ -347,7 +347,7 @@ def test_replicas_wait_a_day_for_a_second_worker_that_is_removed_only_when_empty
     snapshot = as_fixed(cluster(home(), joined(other(), NOW - 2 * MINUTE)))
     assert steps(snapshot) == []
     [note] = status_notes(ClusterState.of(snapshot))
-    assert "consolidationPolicy is WhenEmpty" in note.message
+    assert "(consolidationPolicy: WhenEmpty)" in note.message
     assert steps(replace(snapshot, now=NOW + timedelta(days=1))) == ["taint"]
 
 
@@ -363,7 +363,10 @@ def test_plan_and_explain_give_the_reason():
     assert f"all replicas of its Deployment run on node {HOME}" in explain_node(snapshot, plan, OTHER).message
 
     snapshot = handing_over()
-    assert "all its replicas ran on this one" in explain_pod(snapshot, decide(snapshot), "default/web-1").message
+    assert (
+        "all replicas of its Deployment ran on this node"
+        in explain_pod(snapshot, decide(snapshot), "default/web-1").message
+    )
 
 
 def test_forecast_includes_second_node_and_converges():

@@ -109,4 +109,7 @@ def test_advice_names_the_limit_that_prevents_the_replacement() -> None:
     assert at_max_nodes.endswith("; raise that setting")
 
     at_pool_limit = kept(static(own(1, *pods, conditions=DRIFTED), full(2), pdbs=(guard(1),)))
-    assert "; allow one more node, in the NodePool's limits.nodes or in the EC2 capacity reservation" in at_pool_limit
+    assert (
+        "; to make room for the replacement, "
+        "allow one more node in the NodePool's limits.nodes or in the EC2 capacity reservation"
+    ) in at_pool_limit

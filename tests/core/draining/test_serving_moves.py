@@ -150,8 +150,8 @@ def test_next_replica_is_evicted_once_the_replacement_pod_gets_traffic():
     waiting = state(web("d", NEW, ready=20), seconds=34)
     assert (evicted(waiting), decide(waiting).next_at) == ([], at(35))
     assert (
-        "Draining: node i-00000000000000001 waits: pod default/b is not evicted until enough other replicas serve"
-        in told(waiting)
+        "Draining: node i-00000000000000001 waits: pod default/b is not evicted until enough other replicas "
+        "are serving" in told(waiting)
     )
     assert evicted(state(web("d", NEW, ready=20), seconds=35)) == ["b"]
 
@@ -184,7 +184,7 @@ def test_operator_pods_wait_indefinitely_for_a_replacement_pod_even_after_a_rest
     assert evicted(state(seconds=86_401)) == []
     [warning] = warnings(state(seconds=86_401))
     assert "its controller has not created 1 pod" in warning
-    assert warning.endswith("if it is meant to have fewer pods now: `joinery resume`")
+    assert warning.endswith("if you scaled the workload down on purpose, run: `joinery resume`")
     stored = replace(stored, stored=replace(stored.stored, replicas_before_drain={}))  # as `joinery resume` leaves it
     assert evicted(state(seconds=86_402)) == ["b"]
 
@@ -728,7 +728,7 @@ def test_a_halted_hand_over_says_how_to_stop_the_old_pod_because_deleting_its_no
     stored = replace(moved().stored, replicas_before_drain={"uid-web-abc": ReplicasBeforeDrain(1, OLD.id)})
     successor = web("b", NEW, ready=None, created=0)
     [said] = warnings(single(released(), successor, seconds=600, configmap=StateConfigMap(stored=stored)))
-    assert "stop the old one: `kubectl delete pod -n default a`" in said
+    assert "stop the old pod: `kubectl delete pod -n default a`" in said
     assert "delete node" not in said
 
 
@@ -794,7 +794,9 @@ def test_drain_evicts_local_traffic_pods_then_deregisters_then_evicts_daemonsets
 def test_node_is_not_deregistered_until_load_balancers_have_found_its_replacement():
     claims = (annotated(going(OLD), **{names.REPLACED_BY: '["workers-3"]'}), running(NEW, since=0))
     assert done(balanced(claims=claims, seconds=179)) == []
-    assert "until they start to use the nodes that take over" in told(balanced(claims=claims, seconds=179))
+    assert "until they start to send requests to the nodes that replace it" in told(
+        balanced(claims=claims, seconds=179)
+    )
     assert kinds_of(balanced(claims=claims, seconds=180)) == [a.CordonNode]
 
 

@@ -65,7 +65,10 @@ def _node_warning(
     node = candidate.node
     if dead_node is not None and dead_node.warn_at <= cluster.snapshot.now:
         cause = dead_node.data_blocker.message
-        message = f"node {node.name} is not ready. Fix its instance: the node is not replaced, because {cause}"
+        message = (
+            f"node {node.name} is not ready. Repair its EC2 instance yourself: the node is not replaced, because "
+            f"{cause}"
+        )
     else:
         message = urgent_message(cluster, candidate, blocked)
     if message:

@@ -52,7 +52,9 @@ def _waste_warning(
     workloads = find_blocking_workloads(cluster, nodes[:_MAX_NODES_ANALYZED])
     parts += workloads.describe()
     if len(nodes) > _MAX_NODES_ANALYZED:
-        parts.append(f"these are the workloads of the {_MAX_NODES_ANALYZED} worst nodes; to see all: `joinery cost`")
+        parts.append(
+            f"these are the workloads of the {_MAX_NODES_ANALYZED} most wasteful nodes; to see all: `joinery cost`"
+        )
     if not CAUSES_WITH_PRINTED_EDITS.isdisjoint(workloads.by_cause):
         parts.append(f"to print the edits: `{PRINT_EDITS_COMMAND}`")
     # Some blockers are not in the list of workloads, such as a volume that no pod uses. Show the worst node's.
@@ -62,7 +64,10 @@ def _waste_warning(
             break
 
     if waste.is_from_jobs:
-        parts.append("to keep such pods off large nodes, give Jobs and CI runners a tainted NodePool of their own")
+        parts.append(
+            "to keep Job pods from holding up the removal of large nodes, give Jobs and CI runners a tainted NodePool "
+            "of their own"
+        )
     if workloads.downtime_pools:
         parts.append(f"as a last resort, {ACCEPT_DOWNTIME}: {workloads.downtime_command}")
     if len(nodes) > 1:

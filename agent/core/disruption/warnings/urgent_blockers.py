@@ -28,7 +28,10 @@ def urgent_message(cluster: ClusterState, candidate: Candidate, blocked: Sequenc
         deadline = find_ec2_deadline(candidate.claim) if find_ec2_deadline is not None else None
         when = ""
         if deadline is not None:
-            when = f" before {deadline.astimezone(UTC):%Y-%m-%d %H:%M} UTC, when EC2 may stop it with all its pods"
+            when = (
+                f" before {deadline.astimezone(UTC):%Y-%m-%d %H:%M} UTC, when EC2 may stop the instance with all its "
+                "pods"
+            )
         cause = describe_with_fix(cluster, candidate, entry)
         return f"node {entry.node} should be removed ({entry.reason}){when}, but {cause}"
     return ""

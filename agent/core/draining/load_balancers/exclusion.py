@@ -159,7 +159,7 @@ def _new_target_wait(cluster: ClusterState, drain: Drain, awaits_new_node: bool)
     """Return a wait until load balancers should have started to use the nodes that take over, else None."""
     now = cluster.snapshot.now
     deadline = drain.disruption.deadline
-    message = "it stays in its load balancers until they start to use the nodes that take over"
+    message = "it stays in its load balancers until they start to send requests to the nodes that replace it"
 
     # The load balancers in front of node ports cannot be asked, so a timer stands in for their health checks.
     first_target_at = cluster.once(first_target_healthy_at) if cluster.once(has_node_ports) else now

@@ -52,7 +52,7 @@ def eviction_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBloc
     if not has_time_for_both and not may_stop_serving(cluster, drain, pod):
         return None  # the workload cannot spare the pod, so evict it now: its replacement needs the time that is left
     return DrainBlocker(
-        f"pod {pod.key} keeps serving until load balancers stop using its node", next_at=requests_end_at
+        f"pod {pod.key} keeps serving until load balancers stop sending requests to its node", next_at=requests_end_at
     )
 
 
@@ -74,7 +74,8 @@ def _exclude_first_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> Dra
         times_out_at = last_change(replicas_of(cluster, local_pod.owner_uid), drain.began_at) + wait_timeout(cluster)
         if cluster.snapshot.now < times_out_at and _awaits_other_replica(cluster, drain, local_pod):
             return DrainBlocker(
-                f"pod {pod.key} keeps serving until the replicas on other nodes have moved", next_at=times_out_at
+                f"pod {pod.key} keeps serving until its replicas on other nodes have finished moving",
+                next_at=times_out_at,
             )
 
     if not may_stop_serving(cluster, drain, pod):
@@ -101,9 +102,9 @@ def _deregistration_advice(cluster: ClusterState, node: Node, pod: Pod) -> str:
         if instance_id in group.healthy:
             port = f",Port={group.ports[0]}" if len(group.ports) == 1 else ""
             return (
-                f"pod {pod.key} still gets requests from target group {group_name(arn)}; while other pods serve, run: "
-                f"`aws elbv2 deregister-targets --region {shell_quote(cluster.snapshot.cluster.region)} "
-                "--target-group-arn "
-                f"{shell_quote(arn)} --targets Id={shell_quote(instance_id + port)}`"
+                f"pod {pod.key} still gets requests from target group {group_name(arn)}; once other pods are serving, "
+                "deregister this pod's node: `aws elbv2 deregister-targets --region "
+                f"{shell_quote(cluster.snapshot.cluster.region)} --target-group-arn {shell_quote(arn)} --targets "
+                f"Id={shell_quote(instance_id + port)}`"
             )
     return ""

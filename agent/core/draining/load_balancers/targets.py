@@ -94,7 +94,10 @@ def why_last_target(
     for arn, group in groups.items():
         is_unreadable = bool(group.fault) and not group.is_gone
         if is_unreadable and claim is not None and arn in target_groups_in(claim.meta):
-            return f"target group {group_name(arn)} cannot be read, and may have no other healthy target"
+            return (
+                f"target group {group_name(arn)} cannot be read, so Joinery cannot tell whether the group has a "
+                "healthy target besides this node"
+            )
         serving_ids = _serving_targets(cluster, group)
         if instance_id not in serving_ids:
             continue

@@ -244,7 +244,7 @@ def test_database_node_is_removed_after_its_clients_node(kind, client):
 def test_database_node_is_not_removed_until_run_to_completion_pods_finish(kind):
     plan = decide(world(own(1, *DATABASES[kind]), own(2, dump()), own(3, BLOG), pools=closed()))
     assert going(plan) == {"workers-3": "Closed"}
-    assert "may be the database of pod default/dump, and is not evicted until that pod has finished" in kept(plan)
+    assert "may be the database of pod default/dump, and is not evicted until default/dump has finished" in kept(plan)
     assert going(decide(world(own(1, *DATABASES[kind]), pools=closed()))) == {"workers-1": "Closed"}
 
 
