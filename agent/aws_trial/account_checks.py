@@ -82,8 +82,8 @@ def _check_iam(session: AwsSession) -> None:
             session.client("iam").list_roles(MaxItems=1)
     except NoCredentials as error:
         raise TrialError(
-            f"IAM rejects your keys ({error.code}), as it does for an IAM user's temporary keys without MFA. "
-            "Use a role or MFA; with aws-vault, you can also add --no-session"
+            f"IAM rejects your AWS credentials ({error.code}). This usually means that they are an IAM user's "
+            "temporary keys, issued without MFA. Use a role or MFA; with aws-vault, you can also add --no-session"
         ) from error
 
 
@@ -93,7 +93,7 @@ def _choose_instance_type(session: AwsSession) -> tuple[str, str]:
         with translate_errors("freetier:GetAccountPlanState"):
             plan = session.client("freetier").get_account_plan_state()["accountPlanType"]
     except Gone:  # AWS has no plan on record for the account
-        return _DEFAULT_TYPE, "none, as in accounts that are older than the Free plan"
+        return _DEFAULT_TYPE, "none (normal for accounts that are older than the AWS Free plan)"
     except AwsError as error:
         return _DEFAULT_TYPE, f"not known; the trial fails if the account is on the AWS Free plan ({describe(error)})"
     if plan == "FREE":

@@ -15,8 +15,8 @@ def describe(error: Exception) -> str:
             # A credential process has failed. Its own output says why, and may have several lines.
             cause = " ".join(str(error.__cause__).split())
         return (
-            f"there are no valid AWS credentials ({cause}); log in, or set AWS_PROFILE. "
-            "An exported AWS_ACCESS_KEY_ID overrides both, so renew or unset it"
+            f"there are no valid AWS credentials ({cause}); log in, or set AWS_PROFILE. If AWS_ACCESS_KEY_ID is "
+            "exported, it overrides your login and profile, so renew or unset it"
         )
     if isinstance(error, AwsError) and error.denial is not None:
         return f"your credentials have no permission to call {error.denial.action}"

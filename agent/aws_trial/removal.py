@@ -64,7 +64,10 @@ class TrialTeardown:
             return [f"possibly everything ({describe(error)})"]
         if account != self._trial.account:
             # Another account has nothing of the trial, which would look like success.
-            raise TrialError("these credentials belong to a different account than the trial; nothing was removed")
+            raise TrialError(
+                f"your credentials belong to a different account ({account}) than the trial ({self._trial.account}); "
+                "nothing was removed. Switch to the trial's AWS account and try again"
+            )
 
         # Instances come first: they cost most, and Terraform cannot delete a subnet that Joinery's nodes use.
         self._report.progress("terminating the trial's instances")

@@ -159,7 +159,10 @@ class TrialRun:
         self._report.print("")
         for step in ("create", "boot", *STEPS, "remove"):
             self._report.print(str(results.get(step, StepResult(step, "not run"))))
-        show(f"\nPlease read the report and send it to Joinery's maintainers, whatever it says: {self._report.path}")
+        show(
+            "\nPlease read the report and send it to Joinery's maintainers, whether the trial passed or failed: "
+            f"{self._report.path}"
+        )
 
     def _warn_about_costs(self) -> None:
         show(f"\nTHE TRIAL MAY STILL COST MONEY. Fix the cause above, and run:\n\n  {removal_command(self._directory)}")

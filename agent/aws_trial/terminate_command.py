@@ -77,7 +77,8 @@ def _confirm_and_terminate(session: AwsSession, tags: dict[str, str], cluster_de
             "was set up by hand."
         )
         if click.confirm(
-            "Terminate them without a drain, and lose the data on all disks that Joinery has not retained?"
+            "Terminate these instances without draining them? The data on their disks will be lost, except on EBS "
+            "volumes that Joinery has retained."
         ):
             terminate_all(session, find_instances, report_waiting)
 

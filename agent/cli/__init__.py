@@ -36,7 +36,7 @@ SECTIONS: Final = {
     "Common commands": {
         "cost": (
             "cost",
-            "Show cluster cost and safe savings, or with --since what increased the cost.",
+            "Show the cluster's cost and how to lower it safely, or with --since, why the cost rose.",
         ),
         "workloads": ("workloads", "Show how consolidation and drift affect each workload, and recommend changes."),
         "import": ("import_asg", "Generate manifests for what is currently running."),
@@ -47,7 +47,7 @@ SECTIONS: Final = {
         ),
         "replace": (
             "replace",
-            "Drain nodes, then replace their instances or show how to terminate them.",
+            "Drain nodes, then replace those that Joinery launched, or show how to terminate the others.",
         ),
         "status": ("status", "Show cluster cost, utilization and nodes, including nodes being launched."),
         "explain": (
@@ -69,7 +69,7 @@ SECTIONS: Final = {
     "Plan capacity and cost": {
         "report": (
             "report",
-            "Show how long pods waited for nodes and what headroom would cost, or what a dry run would have launched.",
+            "Show how long pods waited for nodes and what spare capacity costs, or what a dry run would have launched.",
         ),
         "types": ("types_and_catalog", "List instance types with their allocatable resources, prices and zones."),
         "prices": ("prices", "List Reserved Instances and Savings Plans, and generate NodePools that use them first."),
@@ -78,7 +78,7 @@ SECTIONS: Final = {
     "Maintain and recover": {
         "resume": (
             "pause",
-            "Undo `joinery pause`, and clear all back-offs and blocks caused by failed nodes or pods.",
+            "Undo `joinery pause`, and retry whatever Joinery delayed or blocked after nodes or pods failed.",
         ),
         "adopt": ("orphaned_instances", "Keep orphaned instances (launched by Joinery, but without a NodeClaim)."),
         "sweep": (
@@ -310,7 +310,10 @@ def main() -> None:
         error.__traceback__ = None
         error.__context__ = None
         gc.collect()
-        sys.exit("Error: the input does not fit in memory; pass fewer objects, or use JSON instead of YAML")
+        sys.exit(
+            "Error: the input does not fit in memory on this computer; pass fewer Kubernetes objects, or use JSON "
+            "instead of YAML"
+        )
 
     # Skip the garbage collection at exit, which would take a tenth of the time of `joinery status`.
     gc.freeze()

@@ -17,7 +17,8 @@ kubeconfig_option = cluster_options(
     default_path=lambda _arguments: find_admin_kubeconfig(None),
 )
 reader_kubeconfig_option = cluster_options(
-    "A kubeconfig with read access to the cluster. Only that cluster's daemon is queried.",
+    "A kubeconfig with read access to the cluster. The command uses a Joinery daemon only if the daemon belongs to "
+    "this cluster.",
     default_path=lambda _arguments: find_admin_kubeconfig(None),
 )
 

@@ -140,7 +140,7 @@ def test_denial_without_action_name_includes_aws_message() -> None:
     ("raised", "kind", "hint"),
     [
         (NoCredentialsError(), errors.NoCredentials, "instance profile"),
-        (EndpointConnectionError(endpoint_url="https://ec2.nowhere"), errors.Retryable, "region in the settings"),
+        (EndpointConnectionError(endpoint_url="https://ec2.nowhere"), errors.Retryable, "region in Joinery's settings"),
         (ConnectTimeoutError(endpoint_url="https://ec2"), errors.Retryable, "security groups"),
         (ReadTimeoutError(endpoint_url="https://ec2"), errors.Retryable, "may have executed the request"),
         (ResponseParserError("<!doctype html>"), errors.Retryable, "CreateFleet: the response is not from AWS (Resp"),
@@ -266,7 +266,7 @@ def test_invalid_region_error_shows_a_valid_example() -> None:
 def test_unreachable_endpoint_is_retryable_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL_EC2", "http://127.0.0.1:9")
     session = AwsSession(REGION, connect_timeout_seconds=1)
-    with pytest.raises(errors.Retryable, match="region in the settings"):
+    with pytest.raises(errors.Retryable, match="region in Joinery's settings"):
         Ec2(session, CLUSTER, CLUSTER_UID).terminate("i-1")
     session.close()
 

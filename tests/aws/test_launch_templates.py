@@ -112,7 +112,7 @@ def test_foreign_template_with_same_name_is_not_adopted(world: World) -> None:
     ours = content(world)
     name = f"joinery/{CLUSTER}/{CLUSTER_UID[:8]}/{ours.hash}"
     world.session.client("ec2").create_launch_template(LaunchTemplateName=name, LaunchTemplateData={"ImageId": UBUNTU})
-    with pytest.raises(errors.AlreadyExists, match="not Joinery's"):
+    with pytest.raises(errors.AlreadyExists, match="not tagged as Joinery's"):
         world.templates.ensure(ours)
 
 

@@ -59,7 +59,7 @@ def test_no_trial_begins_without_consent_a_region_and_a_login(world, tmp_path, r
 def test_trial_is_not_offered_if_iam_rejects_credentials(world):
     world.server.fault("ListRoles", code="InvalidClientTokenId")
 
-    with pytest.raises(TrialError, match="IAM rejects your keys"):
+    with pytest.raises(TrialError, match="IAM rejects your AWS credentials"):
         estimate_trial(world.session)
 
 

@@ -70,7 +70,7 @@ class _BumpResult(Enum):
     "--image",
     "images",
     multiple=True,
-    help="A container image to pull in advance, such as the pod network's. May be repeated.",
+    help="A container image to pull into the AMI in advance, such as your CNI plugin's image. May be repeated.",
 )
 @click.option("--poweroff", is_flag=True, help="Shut down the instance at the end, for a clean image.")
 @settings_option

@@ -152,7 +152,9 @@ def _select_classes(api: KubeApi, class_names: Sequence[str]) -> list[ParsedNode
             existing_names = ", ".join(classes_by_name) or "none"
             raise click.ClickException(f"there is no EC2NodeClass {missing_names[0]}; there are: {existing_names}")
         if not classes_by_name:
-            raise click.ClickException("there is no EC2NodeClass, so there is nothing to bake")
+            raise click.ClickException(
+                "there is no EC2NodeClass in the cluster, so there is no AMI to bake; create an EC2NodeClass first"
+            )
 
         unique_names = dict.fromkeys(class_names or sorted(classes_by_name))
         selected = [classes_by_name[name] for name in unique_names]

@@ -36,7 +36,8 @@ from agent.snapshot.from_files.ignored_kinds import UNREAD_KIND_REASON
     "files",
     multiple=True,
     metavar="FILE",
-    help="Check this file or directory instead of the installation; - is standard input. May be repeated.",
+    help="Validate the manifests or settings in this file or directory (- for standard input), instead of checking "
+    "the installation. May be repeated.",
 )
 @settings_option
 @folder_option
@@ -188,4 +189,8 @@ def _skipped_notes(file: ParsedFile, result: CheckResult) -> list[ManifestNote]:
 def _skip_reason(document: YamlDocument) -> str:
     """Return why a document was skipped: a misspelled kind or API version, or a kind that Joinery does not check."""
     reason = explain_ignored_kind(document.kind, document.api_version)
-    return "this is not a kind of manifest that configures Joinery" if reason == UNREAD_KIND_REASON else reason
+    return (
+        "Joinery validates only the kinds of manifest that configure it, such as NodePool and EC2NodeClass"
+        if reason == UNREAD_KIND_REASON
+        else reason
+    )

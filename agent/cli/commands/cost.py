@@ -23,7 +23,8 @@ from agent.report.costs.advice import STEPS, WORKLOADS
     "--since",
     type=Since(),
     metavar="TIME|DURATION",
-    help="Show the cluster's cost since this time, such as 24h or 30d, and the largest changes.",
+    help="Show the cluster's cost over a past period, and the largest changes in cost. Takes a start time, or a "
+    "duration such as 24h or 30d.",
 )
 @settings_option
 @record_option
@@ -34,7 +35,10 @@ from agent.report.costs.advice import STEPS, WORKLOADS
 @reader_kubeconfig_option
 @click.option("--region", default="", metavar="REGION", help="AWS region.  [default: from the settings, or detected]")
 @click.option(
-    "--step", type=click.Choice(STEPS), help="Print the script for one savings step, for you to review and run."
+    "--step",
+    type=click.Choice(STEPS),
+    help="Print the shell script for one of the savings steps that `joinery cost` recommends, for you to review "
+    "and run.",
 )
 @click.option(
     "-v",
@@ -56,7 +60,7 @@ def cost(
     verbose: bool,
     output: str,
 ) -> None:
-    """Show cluster cost and safe savings, or with --since what increased the cost.
+    """Show the cluster's cost and how to lower it safely, or with --since, why the cost rose.
 
     Queries the daemon, or reads the cluster if no daemon responds. The command changes nothing, and works before
     Joinery is installed. If the cluster has no NodePools, the command assumes the NodePools that `joinery import node`
