@@ -39,7 +39,10 @@ def request_from_daemon(url_path: str, settings_path: str, kubeconfig: str | Non
         kubeconfig = kubeconfig or os.environ.get("KUBECONFIG")
 
     if address is None and settings_path != SETTINGS and not _is_readable_file(settings_path):
-        raise DaemonUnreachable(f"there is no readable file {settings_path}, so no daemon is queried")
+        raise DaemonUnreachable(
+            f"there is no readable file {settings_path}, so this command cannot look up the daemon's address; check "
+            "the path of the settings file"
+        )
     # Another computer may have a tunnel at the default address. That is tried only if no kubeconfig was chosen.
     if is_other_computer and kubeconfig:
         raise DaemonUnreachable(NO_DAEMON_HERE)
@@ -66,7 +69,10 @@ def _check_same_cluster(address: str, kubeconfig: str) -> None:
     description = f"context {context} of {kubeconfig}" if context else kubeconfig
     daemon_cluster_uid = query_daemon(address, "/api/v1/cluster").decode(errors="replace")
     if daemon_cluster_uid != _cluster_uid(kubeconfig, description):
-        raise DaemonUnreachable(f"the daemon at {address} belongs to a different cluster than {description}")
+        raise DaemonUnreachable(
+            f"the daemon at {address} belongs to a different cluster than {description}; choose the daemon's cluster "
+            "with --kubeconfig or --context"
+        )
 
 
 @cache
@@ -84,5 +90,6 @@ def _cluster_uid(kubeconfig: str, description: str) -> str:
             return uid_of_cluster(api)
     except KubeError as error:
         raise DaemonUnreachable(
-            f"the daemon may belong to a different cluster than {description}, whose API server cannot be queried"
+            f"cannot verify that the daemon belongs to the same cluster as {description}, because that cluster's API "
+            "server cannot be queried; check that kubectl works with that kubeconfig"
         ) from error

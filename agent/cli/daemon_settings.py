@@ -77,11 +77,17 @@ def _fetch_recorded_settings(kubeconfig: str | None) -> RecordedSettings:
         except Denied as error:
             raise NoSettings(f"neither can the cluster's copy: {error}") from error
         if recorded is None:
-            raise NoSettings(f"the cluster has no copy; to install or upgrade Joinery: {_INSTALL_COMMAND}")
+            raise NoSettings(
+                "the cluster has no copy of these settings; to install or upgrade Joinery, which stores that copy: "
+                f"{_INSTALL_COMMAND}"
+            )
         leader_status = read_published_status(api, recorded.settings.namespace).status
 
     if leader_status is not None and leader_status.settings_digest != recorded.digest:
-        mismatch = "the daemon's settings differ from the cluster's copy, which this command uses"
+        mismatch = (
+            "this command uses the copy of Joinery's settings that is stored in the cluster, but the daemon runs "
+            "with different settings"
+        )
         print_note(f"note: {mismatch}; to synchronize them: {_INSTALL_COMMAND}")
     return recorded
 
@@ -138,7 +144,10 @@ def build_empty_snapshot(api: KubeApi, path: str) -> tuple[Snapshot, str]:
     if is_granted is None:
         note = f"{why_unknown}, so this assumes a new installation's settings, {hand_overs}"
     else:
-        note = f"{path} cannot be read here, so this assumes default settings, {hand_overs} (inferred from RBAC)"
+        note = (
+            f"{path} cannot be read on this computer, so this assumes default settings, {hand_overs} (the setting "
+            "handOver, inferred from Joinery's ClusterRole)"
+        )
     return Snapshot(utc_now(), ClusterIdentity("", ""), DecisionSettings(hand_over=may_hand_over)), note
 
 

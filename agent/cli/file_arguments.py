@@ -48,7 +48,9 @@ def expand_directories(
     if "" in all_paths:
         raise click.UsageError("a file name is empty")
     if all_paths.count(STDIN) > 1:
-        raise click.UsageError("standard input (-) can be read only once; put one of the two into a file")
+        raise click.UsageError(
+            "standard input (-) can be read only once, but - was given more than once; pass the other input as a file"
+        )
 
     expanded: list[str] = []
     for path in paths:
@@ -69,7 +71,10 @@ def _expand_directory(argument: str, also_include: Callable[[str], bool]) -> lis
     skipped_directories = [path.name for path in subdirectories if any(map(_is_yaml_or_json, path.rglob("*")))]
     if skipped_directories:
         listed = _shortened_list(skipped_directories)
-        print_note(f"note: {argument}: the manifests in subdirectories are not read ({listed}); pass each with -f")
+        print_note(
+            f"note: {argument}: the manifests in subdirectories are not read ({listed}); to include them, pass each "
+            "subdirectory with -f"
+        )
 
     manifests = []
     skipped_files = []

@@ -57,7 +57,7 @@ def test_unusable_kubeconfig_fails_instead_of_falling_back_to_daemon(address: st
 
 
 def test_settings_that_do_not_exist_are_not_replaced_by_the_defaults(tmp_path: Path) -> None:
-    with pytest.raises(DaemonUnreachable, match="no daemon is queried"):
+    with pytest.raises(DaemonUnreachable, match="cannot look up the daemon's address"):
         request_from_daemon("/api/v1/status", str(tmp_path / "typo.yaml"), None)
     done = CliRunner().invoke(root, ["history", "--settings", str(tmp_path / "typo.yaml")])
     assert (done.exit_code, "typo.yaml: cannot be read" in done.stderr) == (1, True)

@@ -234,5 +234,5 @@ def test_a_daemon_with_other_settings_or_of_another_release_is_named(leader):
     leader.publish(daemon=DaemonStatus("9.0.0"))
 
     notes = leader.joinery("status").stderr
-    assert "the daemon's settings differ from the cluster's copy" in notes
+    assert "stored in the cluster, but the daemon runs with different settings" in notes
     assert f"the daemon is Joinery 9.0.0, but this command is {__version__}" in notes

@@ -175,7 +175,7 @@ def test_replace_is_rejected_if_another_worker_is_full_and_will_not_be_tainted(b
     code, said = beside_full.joinery("replace", "--dry-run", "barn")
     assert code == 1
     assert "node barn cannot be replaced" in said
-    assert f"no taint keeps them off workers whose memory is full: {why}" in said
+    assert f"no taint keeps evicted pods off workers whose memory is already full: {why}" in said
 
 
 def test_with_count_used_memory_off_memory_usage_counts_as_unknown_to_the_daemon(beside_full):
@@ -192,7 +192,7 @@ def test_cost_and_replace_agree_once_the_full_worker_is_tainted(beside_full):
     code, script = beside_full.joinery("cost", "--step", "first")
     assert (code, "joinery replace" in script) == (1, False)
     assert (
-        "Only memory requests can keep pods off full workers, because the daemon has not"
+        "Only memory requests can keep pods off workers that are low on memory, because the daemon has not"
         in beside_full.joinery("cost")[1]
     )
 
@@ -218,7 +218,7 @@ def test_replace_neither_awaits_nor_promises_a_lasting_taint_for_one_of_two_work
     team.worker("cellar")
     team.taint("attic")
     _, said = team.joinery("replace", "--dry-run", "barn")
-    assert "unless Joinery also has a node, node attic is then left untainted" in said
+    assert "while no node launched by Joinery is running, node attic is then left untainted" in said
 
 
 def test_before_installation_cost_assumes_that_a_full_worker_will_be_tainted(beside_full):

@@ -71,7 +71,7 @@ def test_try_confirms_launches_cheapest_instance_shows_each_step_and_terminates_
 @pytest.mark.parametrize(
     ("words", "sentence"),
     [
-        ((POOL,), "there is no terminal for confirming the launch; add --yes. Nothing was launched"),
+        ((POOL,), "not a terminal; to launch the test instance without confirmation, add --yes. Nothing was launched"),
         (("workers", "--yes"), f"there is no NodePool workers; there are: {POOL}. Nothing was launched"),
     ],
 )

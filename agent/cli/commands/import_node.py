@@ -24,8 +24,8 @@ Examples:
 @click.option(
     "--iam",
     type=click.Choice(["shell", "terraform"]),
-    help="Instead of manifests, print the IAM policies that the imported and existing EC2NodeClasses need, as a "
-    "shell script or as Terraform.",
+    help="Print IAM policies instead of manifests, as a shell script or as Terraform. The policies cover both the "
+    "imported and the existing EC2NodeClasses.",
 )
 @click.option("--cluster", metavar="NAME", help="Value of the setting clusterName.  [default: from the settings]")
 @click.option("--region", metavar="REGION", help="AWS region.  [default: from the settings]")

@@ -62,7 +62,9 @@ class JoinOptions(msgspec.Struct, frozen=True):
     "--taint", "taints", multiple=True, metavar="KEY=VALUE:EFFECT", help="Taint of the node. May be repeated."
 )
 @click.option("--reset", is_flag=True, help="First undo an earlier join of this instance (kubeadm reset).")
-@click.option("--dry-run", is_flag=True, help="Print the script, and change neither the instance nor the cluster.")
+@click.option(
+    "--dry-run", is_flag=True, help="Only print the script that would join the instance to the cluster; change nothing."
+)
 @settings_option
 @kubeconfig_option
 def join(
@@ -149,8 +151,8 @@ def _report_earlier_join(connection: SshConnection, node_name: str, node_ready: 
     problem = "this cluster has no such node" if node_ready is None else "its node is not Ready"
     raise AlreadyJoined(
         f"{connection.address} has joined before (/etc/kubernetes/kubelet.conf exists), but {problem} ({node_name}); "
-        "to see why, on the host: `journalctl -u kubelet`. To undo that join and join again, use --reset; this runs "
-        "kubeadm reset, which stops the host's pods"
+        "to see why, run on that host: `journalctl -u kubelet`. To undo that join and join again, use --reset; this "
+        "runs kubeadm reset, which stops the host's pods"
     )
 
 

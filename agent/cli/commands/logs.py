@@ -105,15 +105,18 @@ def _instance_id_of(api: KubeApi, name: str) -> str:
             provider_id = (item.get(section) or {}).get("providerID", "")  # aws:///ZONE/INSTANCE_ID
             if not provider_id and path == api_paths.nodes():  # usual for a node that was joined by hand
                 raise click.ClickException(
-                    f"node {name} has no providerID; specify its instance ID: `joinery logs i-…`"
+                    f"node {name} has no providerID, so Joinery cannot tell which EC2 instance it is; specify its "
+                    "instance ID: `joinery logs i-…`"
                 )
             if not provider_id:
                 raise click.ClickException(
-                    f"{name} has no instance yet; to see why: `kubectl describe nodeclaim {shell_quote(name)}`"
+                    f"NodeClaim {name} has no instance yet, so there are no logs; to see why: "
+                    f"`kubectl describe nodeclaim {shell_quote(name)}`"
                 )
             return printable(provider_id.rpartition("/")[2])
     raise click.ClickException(
-        f"there is no NodeClaim or Node {name}; if the instance has neither, specify its ID: `joinery logs i-…`"
+        f"there is no NodeClaim or Node {name}; check the name, or specify the EC2 instance ID instead: "
+        "`joinery logs i-…`"
     )
 
 

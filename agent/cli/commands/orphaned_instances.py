@@ -53,8 +53,11 @@ def adopt(settings: str, kubeconfig: str | None) -> None:
             update_state_configmap(
                 api, {"adoptUntil": _permission_expiry(), "sweepUntil": None}, loaded_settings.namespace
             )
-            echo("the daemon is allowed to recreate their NodeClaims for the next ten minutes")
-            echo("an instance that has no Node is kept, and joins again when you reboot it")
+            echo("the daemon now has ten minutes to adopt these instances by recreating their NodeClaims")
+            echo(
+                "if one of these instances has no Node object, Joinery keeps the instance; reboot it so that it "
+                "joins the cluster again"
+            )
             note_if_no_leader(api, loaded_settings.namespace)
 
 
@@ -74,7 +77,10 @@ def sweep(yes: bool, settings: str, kubeconfig: str | None) -> None:
             update_state_configmap(
                 api, {"sweepUntil": _permission_expiry(), "adoptUntil": None}, loaded_settings.namespace
             )
-            echo("the daemon is allowed to terminate them for the next ten minutes")
+            echo(
+                "the daemon now has ten minutes to terminate these instances; if any are left after that, run this "
+                "command again"
+            )
             note_if_no_leader(api, loaded_settings.namespace)
         elif orphans:
             echo(f"to terminate them: {SWEEP_COMMAND}; to keep them: `joinery adopt`")

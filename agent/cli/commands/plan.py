@@ -48,7 +48,8 @@ Examples:
     "edits",
     multiple=True,
     metavar="FILE",
-    help="Show only what changes once these manifests are applied. May be repeated; - is standard input.",
+    help="Preview how applying these manifests would change the plan, and show only the differences. May be "
+    "repeated; - is standard input.",
 )
 @click.option(
     "--without",
@@ -56,9 +57,14 @@ Examples:
     multiple=True,
     metavar="KIND/NAME",
     callback=parse_object_references,
-    help="Show what changes once this object is deleted, such as nodepool/spot. May be repeated.",
+    help="Preview how the plan would change if you deleted this object, such as nodepool/spot. May be repeated.",
 )
-@click.option("--save", metavar="FILE", help="Save the input of the plan to a file, for a bug report; see --snapshot.")
+@click.option(
+    "--save",
+    metavar="FILE",
+    help="Save the cluster state that the plan is based on to a file, for a bug report. --snapshot repeats the plan "
+    "from that file.",
+)
 def plan(
     *,
     plan_input: PlanInput,

@@ -50,8 +50,8 @@ def _parse_share(_context: click.Context, _parameter: click.Parameter, text: str
     "--share",
     metavar="PERCENT",
     callback=_parse_share,
-    help="Print manifests that use this share, such as 50%, of the unused part of each Reserved Instance and Savings "
-    "Plan.",
+    help="Print NodePool manifests that use your unused Reserved Instances and Savings Plans. PERCENT, such as 50%, "
+    "is how much of each one's unused part this cluster gets.",
 )
 @click.option(
     "--pool", metavar="NODEPOOL", help="The NodePool to copy, from -f or the cluster.  [default: the only one]"
@@ -77,7 +77,10 @@ def prices(
     Exit codes: 0 success, 1 an AWS request failed or the NodePool cannot use any commitment, 64 usage error.
     """
     if share is None and (pool or files):
-        raise click.UsageError("add --share, the part of the commitments that this cluster may use, such as 50%")
+        raise click.UsageError(
+            "--pool and -f need --share: add --share with the percentage of your unused Reserved Instances and "
+            "Savings Plans that this cluster should use, such as 50%"
+        )
     region = CatalogOptions(live=True, region=region, settings=settings).resolve_region()
     if region is None:
         raise click.UsageError("specify a region with --region, or in a settings file")
@@ -108,12 +111,19 @@ def _print_commitments(account_commitments: list[Commitment], region: str) -> No
     else:
         echo(f"This account has no active Reserved Instances in {region}, and no Savings Plans for EC2.\n", nl=False)
 
-    show_notes(["commitments of other accounts in your organization are not visible here"])
+    show_notes(
+        [("Reserved Instances and Savings Plans of other accounts in your AWS organization are not visible here")]
+    )
     if account_commitments:
         show_notes([f"IN USE counts this account's running instances in {region}, except Joinery's"])
     if any(commitment.used < 1 for commitment in account_commitments):  # `used` is a fraction
         show_notes(
-            ["to print NodePools that use the remainder first: `joinery prices --pool NODEPOOL --share PERCENT`"]
+            [
+                (
+                    "to print NodePools that launch instances covered by the unused commitments first: "
+                    "`joinery prices --pool NODEPOOL --share PERCENT`"
+                )
+            ]
         )
 
 

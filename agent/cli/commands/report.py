@@ -37,7 +37,8 @@ from agent.report.records.demand_record import demand_path
     "--record",
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="A record file that the daemon or `joinery run --dry-run` wrote.  [default: from the settings]",
+    help="The file in which the daemon or `joinery run --dry-run` recorded the cluster's history.  "
+    "[default: from the settings]",
 )
 @folder_option
 @click.option(
@@ -71,7 +72,9 @@ from agent.report.records.demand_record import demand_path
     help="NodePools and EC2NodeClasses to use as the baseline.  [default: the live cluster]",
 )
 @click.option(
-    "--publish", is_flag=True, help="Also show the result on the daemon's status page, replacing the previous one."
+    "--publish",
+    is_flag=True,
+    help="Also show the result on the daemon's status page, in place of the previously published report.",
 )
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
 def report(
@@ -86,7 +89,7 @@ def report(
     publish: bool,
     output: str,
 ) -> None:
-    """Show how long pods waited for nodes and what headroom would cost, or what a dry run would have launched.
+    """Show how long pods waited for nodes and what spare capacity costs, or what a dry run would have launched.
 
     If pods often wait, the command replays the last week with several sizes of headroom (spare capacity), and
     recommends one. It changes nothing. After `joinery run --dry-run`, it first shows what the dry run would have

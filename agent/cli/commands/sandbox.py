@@ -30,7 +30,11 @@ _SANDBOX_MODULES: Final = ("moto", "flask", "flask_cors")
 
 
 @click.command(name="sandbox")
-@click.option("--no-daemon", is_flag=True, help="Do not start the daemon; the output says how to start your own.")
+@click.option(
+    "--no-daemon",
+    is_flag=True,
+    help="Start the simulated cluster without the Joinery daemon, and print how to start the daemon yourself.",
+)
 @click.option(
     "--no-fixed-nodes",
     is_flag=True,
@@ -48,7 +52,10 @@ def sandbox(no_daemon: bool, no_fixed_nodes: bool, bare: bool) -> None:
     Exit codes: 0 stopped by Ctrl-C or SIGTERM, 1 it could not start or a part of it failed, 64 usage error.
     """
     if bare and no_fixed_nodes:
-        raise click.UsageError("--bare needs the fixed nodes, because joinery import node reads them")
+        raise click.UsageError(
+            "--bare cannot be used with --no-fixed-nodes: --bare is for practicing a first setup, in which "
+            "`joinery import node` reads the existing workers"
+        )
     _require_sandbox_packages()
     isolate_this_process()
     click.echo("starting; this takes a few seconds ...")

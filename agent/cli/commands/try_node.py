@@ -113,7 +113,7 @@ def _parse_timeouts(_context: click.Context, _parameter: click.Parameter, values
     multiple=True,
     metavar="[STEP=]DURATION",
     callback=_parse_timeouts,
-    help="Timeout for one step, such as ready=10m, or for every step. May be repeated.",
+    help="Timeout for one step of the test, such as ready=10m, or for every step, such as 10m. May be repeated.",
 )
 @click.option(
     "--image",
@@ -211,7 +211,10 @@ def _confirm() -> None:
     Raises ``TrialSetupError`` if there is no terminal to ask at.
     """
     if not sys.stdin.isatty():
-        raise TrialSetupError("there is no terminal for confirming the launch; add --yes")
+        raise TrialSetupError(
+            "cannot ask you to confirm the launch, because standard input is not a terminal; to launch the test "
+            "instance without confirmation, add --yes"
+        )
     if not click.confirm("Launch it?"):
         echo("Nothing was launched.")
         raise click.exceptions.Exit(1)
@@ -222,7 +225,8 @@ def _require_same_offering(agreed: Launch, launch: Launch) -> Launch:
     # This compares the text that the user has agreed to, so a field that is not in that text may differ.
     if _describe_offering(launch) != _describe_offering(agreed):
         raise TrialSetupError(
-            f"the cheapest instance has changed to {_describe_offering(launch)}; run the command again"
+            f"the cheapest instance has changed to {_describe_offering(launch)} since the price was shown; run the "
+            "command again to test with that instance"
         )
     return launch
 
@@ -291,8 +295,8 @@ def _report_node_software(api: KubeApi, settings: Settings, snapshot: Snapshot, 
         remember_trial(api, settings.namespace, node_class, software)
     except KubeError as error:
         _print_wrapped(
-            "Note: the test node's kernel and containerd versions could not be compared with your workers' versions, "
-            f"or could not be recorded: {error}"
+            "Note: Joinery could not finish comparing the test node's kernel and containerd versions with your "
+            f"workers' and saving them for later checks. This does not affect the test's result. Cause: {error}"
         )
 
 

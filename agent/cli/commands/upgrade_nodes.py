@@ -122,7 +122,10 @@ def _target_version(api: KubeApi) -> str:
     if not target_version:
         raise click.ClickException(f"the API server's version, {versions[0]}, cannot be read")
     if release_of(versions[-1]) != target_version:
-        message = f"the control plane runs {' and '.join(versions)}, and new nodes join with the lowest version"
+        message = (
+            f"the control plane runs {' and '.join(versions)}, so it is only partly upgraded, and new nodes join with "
+            "the lowest of these versions"
+        )
         print_note(f"{message}; run this again once the whole control plane is upgraded")
     return target_version
 

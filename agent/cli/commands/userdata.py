@@ -42,7 +42,10 @@ def userdata() -> None:
 @click.argument("name", metavar="[NODECLASS]", required=False)
 @click.option("-f", "--filename", metavar="FILE", help="Read the EC2NodeClass from this manifest.")
 @click.option(
-    "--facts", "facts_file", metavar="FILE", help="Read the join parameters from this JSON file, not from the cluster."
+    "--facts",
+    "facts_file",
+    metavar="FILE",
+    help="Read the parameters that a node needs to join the cluster from this JSON file, instead of from the cluster.",
 )
 @click.option("--script", is_flag=True, help="Print only Joinery's script, as it runs once it is unpacked.")
 @settings_option

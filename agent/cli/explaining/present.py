@@ -156,7 +156,7 @@ def _with_removal_blocker(snapshot: Snapshot, explained: NodeExplanation) -> Nod
     )
     cause, blocker = search_result.keep_reasons.get(explained.node, (KeepCause.UNKNOWN, ""))
     if cause in {KeepCause.UNKNOWN, KeepCause.CPU}:  # only `joinery cost` measures CPU use
-        addition = "To see whether you can safely remove it to save money: `joinery cost -v`"
+        addition = "To see whether you can safely remove this node to save money: `joinery cost -v`"
     else:
         addition = f"You cannot safely remove it now either: {blocker}"
     return msgspec.structs.replace(explained, message=f"{explained.message}. {addition}")

@@ -212,7 +212,14 @@ def _try_read_address_uses(api: KubeApi, snapshot: Snapshot, nodes: Collection[s
     try:
         return read_address_uses(api, snapshot, nodes)
     except KubeError as error:
-        show_notes([f"cannot check whether pods use a server on a worker, which would block joinery replace: {error}"])
+        show_notes(
+            [
+                (
+                    "cannot check whether pods depend on a server (such as NFS) at a worker's address, so the command "
+                    f"joinery replace might refuse a worker that this report suggests removing: {error}"
+                )
+            ]
+        )
         return AddressUses({}, {})
 
 
@@ -224,8 +231,8 @@ def _try_read_autoscaled(api: KubeApi) -> frozenset[tuple[str, str, str]] | None
         show_notes(
             [
                 (
-                    "no topologySpreadConstraints are proposed, because they could limit an autoscaled workload, "
-                    f"and the HorizontalPodAutoscalers or KEDA ScaledObjects cannot be read: {error}"
+                    "Joinery cannot read the HorizontalPodAutoscalers or KEDA ScaledObjects, so it proposes no "
+                    f"topologySpreadConstraints, which could keep an autoscaled workload from scaling up: {error}"
                 )
             ]
         )

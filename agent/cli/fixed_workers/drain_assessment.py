@@ -142,7 +142,10 @@ def _with_all_disposable_commands(
         return message
 
     # Each step says whose data is lost, so the message's own explanation is replaced by a short one.
-    explanation = "Copy its pods' data to network volumes, or mark it as disposable."
+    explanation = (
+        "Copy the data of this node's pods to network volumes or, if losing the data is acceptable, mark it as "
+        "disposable."
+    )
     all_steps = tuple(step_by_command[command] for command in sorted(step_by_command))
     return msgspec.structs.replace(message, why=explanation, steps=all_steps)
 
@@ -191,18 +194,22 @@ def _memory_risk_cause_and_fix(
     knows_use_but_cannot_taint = bool(snapshot.used_memory and usage.why_untainted)
     if not snapshot.settings.count_used_memory or knows_use_but_cannot_taint:
         fix = Instruction(
-            "Or let the daemon taint full workers; see docs/workloads/memory.md. To see what is missing:",
+            "Or let the daemon taint workers whose memory is full; see docs/workloads/memory.md. To see what the "
+            "daemon needs for that:",
             "joinery check",
         )
-        return f"no taint keeps them off workers whose memory is full: {usage.why_untainted}", fix
+        return f"no taint keeps evicted pods off workers whose memory is already full: {usage.why_untainted}", fix
 
     if has_metrics_api:
-        fix = Instruction("Or wait a minute for the daemon's next reading. If that does not help:", "joinery check")
+        fix = Instruction(
+            "Or wait a minute for the daemon to read the pods' memory usage, and try again. If that does not help:",
+            "joinery check",
+        )
     else:
         fix = Instruction(
-            "Or install metrics-server, so that the daemon knows their usage; see docs/workloads/memory.md."
+            "Or install metrics-server, so that the daemon knows the pods' memory usage; see docs/workloads/memory.md."
         )
-    return "the daemon does not know the actual memory usage", fix
+    return "the daemon does not know the actual memory usage, which can exceed the memory requests", fix
 
 
 def status_of(snapshot: Snapshot) -> StatusDocument:

@@ -36,7 +36,7 @@ def test_pending_pod_shows_its_new_node_and_result_of_each_pool(tmp_path: Path) 
     assert done.stdout.splitlines() == [
         "pod default/p: gets a new node: spot m5.large eu-west-1b of NodePool default ($0.041/h)",
         "",
-        "For this pod alone, if existing nodes were full, each NodePool would do this:",
+        "If only this pod needed a new node, each NodePool would do this:",
         "  x gpu (weight 5): has the taint gpu:NoSchedule, which the pod does not tolerate",
         "  + default: spot m5.large eu-west-1b of NodePool default ($0.041/h)",
     ]
@@ -222,7 +222,7 @@ FIXED = {
             {"nodeSelector": {"disk": "ssd"}},
             "You cannot safely remove it now either: pod default/p would be unschedulable",
         ),
-        (OWNED, {}, "To see whether you can safely remove it to save money: `joinery cost -v`"),
+        (OWNED, {}, "To see whether you can safely remove this node to save money: `joinery cost -v`"),
     ],
 )
 def test_fixed_node_shows_what_blocks_its_removal(

@@ -261,7 +261,7 @@ def test_zone_of_a_volume_is_used_for_pools_that_name_no_zones(tmp_path: Path) -
     files = world(tmp_path, pool(), volume, bound, db)[:2]
     (bought,) = launches(planned(files))
     assert bought["zone"] == "ap-northeast-2c"
-    note = "note: NodePools that specify no zones use the zones specified elsewhere: ap-northeast-2c"
+    note = "note: NodePools that specify no zones are assumed to use the zones that the rest of the input specifies: ap-northeast-2c"
     assert note in run(*files).stderr.splitlines()
 
 
