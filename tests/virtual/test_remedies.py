@@ -387,13 +387,13 @@ def follow(
 
         may_be_down = case.allows_downtime or any(SuggestedEdit.ALLOW_DOWNTIME in text for text in said.values())
         for name, owner in owners.items():
-            may_be_lost = "may be lost" in said.get(name, "")
+            may_be_lost = any(words in said.get(name, "") for words in ("may be lost", "losing its data is acceptable"))
             was_given_up = name == "app" and case.workload.annotations in (DISPOSABLE, OPTED_IN)
             assert not owner.workload.has_loose_data or may_be_lost or was_given_up, said
             if owner.workload.kind == "Pod" and may_be_lost:
                 continue
             assert team.nodes_of(name), said
-            is_served = owner.workload.port is not None and not (may_be_down or "down for a while" in said[name])
+            is_served = owner.workload.port is not None and not (may_be_down or "outage is acceptable" in said[name])
             assert not is_served or team.fewest_nodes(name, start), said
 
 

@@ -277,7 +277,10 @@ def _is_back_in_service(cluster: ClusterState, old_node: Node) -> bool:
 
 def _rollback_reason(rollback: ReplicaRollback) -> Reason:
     pod, old_node = rollback
-    message = f"pod {pod.key} cannot start on node {pod.node_name}, and is rolled back to node {old_node.name}"
+    message = (
+        f"pod {pod.key} cannot start on node {pod.node_name}, so Joinery moves it back to its previous node "
+        f"{old_node.name}"
+    )
     return Reason(MOVE_UNDONE, message)
 
 

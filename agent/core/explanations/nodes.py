@@ -216,13 +216,16 @@ def _explain_fixed_node(plan: Plan, node: Node) -> NodeExplanation:
     """Return the explanation for a node that Joinery did not launch."""
     labels = node.meta.labels
     if names.REPLACE_LABEL in labels:
-        message = "joinery replace drains it, but you must terminate its instance yourself"
+        message = "joinery replace drains this node, but you must terminate its instance yourself"
         notices = [notice for notice in plan.notices if notice.kind == "Node" and notice.name == node.name]
         if notices:
             message += f"; {notices[0].reason}"
         message += f". To keep it: `joinery replace --undo {shell_quote(node.name)}`"
     else:
-        message = "Joinery did not launch it, so it never drains or terminates it"
+        message = (
+            "Joinery did not launch it, so Joinery never terminates this node, and drains it only if you run joinery "
+            "replace"
+        )
     return NodeExplanation(
         node=node.name,
         state="Fixed",
@@ -316,7 +319,7 @@ def _why_pods_need_node(claim: NodeClaim, placements: Sequence[Placement], candi
     if not placements:
         return ""
     if request := claim.meta.annotations.get(names.BOOKED_FOR):
-        return f"it is booked for ProvisioningRequest {request}, and cordoned until its pods are created"
+        return f"it is booked for ProvisioningRequest {request}, and cordoned until that request's pods are created"
     # ``candidate.headroom`` is the part of these placements that only reserves capacity, so the counts can be compared.
     has_only_headroom = candidate is not None and len(placements) <= len(candidate.headroom)
     if has_only_headroom:
@@ -333,7 +336,8 @@ def _why_no_candidate(cluster: ClusterState, claim: NodeClaim, node: Node | None
     pool = cluster.pools_by_name.get(claim.pool) if claim.pool is not None else None
     if pool is None:
         return (
-            f"its NodePool {claim.pool} no longer exists, so it is never disrupted; to remove it, delete its NodeClaim"
+            f"its NodePool {claim.pool} no longer exists, so Joinery never replaces or consolidates the node; to "
+            "remove the node, delete its NodeClaim"
         )
     if pool.faults:
         return f"NodePool {pool.name} cannot be used: {'; '.join(pool.faults)}"

@@ -211,7 +211,7 @@ def _pod_state(
         return "Running", f"is on node {pod.node_name}"
 
     if pod.is_daemonset_pod or pod.is_mirror:
-        return "NotPending", f"belongs to a {pod.owner_kind}, for whose pods no nodes are launched"
+        return "NotPending", f"belongs to a {pod.owner_kind}, and Joinery launches no nodes for such pods"
     if pod.meta.deleted_at is not None:
         return "NotPending", "is being deleted, so no node is launched for it"
     if not is_pending(pod):
@@ -219,7 +219,7 @@ def _pod_state(
         return "NotPending", f"{cause}: the pod is still being scheduled, or has a scheduling gate"
     if find_preemptors(snapshot, (pod,)):
         return "NotPending", f"the scheduler is preempting other pods for it on node {pod.nominated_node}"
-    return "Waiting", "no launch is planned at the moment, and no node has capacity for it"
+    return "Waiting", "no node has capacity for the pod, and Joinery plans no launch for it at the moment"
 
 
 def _refine_message(cluster: ClusterState, pod: Pod, placement: Placement | None, message: str) -> str:
@@ -235,7 +235,10 @@ def _refine_message(cluster: ClusterState, pod: Pod, placement: Placement | None
             return f"is moving from node {pod.node_name}, because all replicas of its Deployment run there"
     if is_released(pod) and is_separating(cluster, pod):
         # This continues "is on node a".
-        message += " until its replacement pod is ready on another node, because all its replicas ran on this one"
+        message += (
+            " until its replacement pod is ready on another node, because all replicas of its Deployment ran on this "
+            "node"
+        )
     return message
 
 

@@ -108,7 +108,7 @@ def test_metrics_only_service_does_not_block_consolidation(one, goes):
 
 def test_single_statefulset_pod_blocks_consolidation_unless_the_pool_allows_downtime():
     database = web(owner="StatefulSet", volume={"configMap": {}})
-    assert "the only one of its StatefulSet" in kept(plan_for(database, services=(), workloads={}))
+    assert "the only replica of its StatefulSet" in kept(plan_for(database, services=(), workloads={}))
     frugal = replace(ANY, meta=replace(ANY.meta, annotations={names.ALLOW_DOWNTIME: "true"}))
     assert going(plan_for(database, services=(), workloads={}, pools=(frugal,))) == GOES
 

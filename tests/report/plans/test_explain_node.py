@@ -83,7 +83,10 @@ def test_node_being_disrupted_says_so_and_the_next_nodes_wait_for_it() -> None:
         (
             {"pools": ()},
             "Stays",
-            "its NodePool workers no longer exists, so it is never disrupted; to remove it, delete its NodeClaim",
+            (
+                "its NodePool workers no longer exists, so Joinery never replaces or consolidates the node; "
+                "to remove the node, delete its NodeClaim"
+            ),
         ),
         ({"pools": (pool(faults=("spec.x: wrong",)),)}, "Stays", "NodePool workers cannot be used: spec.x: wrong"),
         ({"configmap": StateConfigMap(paused=True)}, "Stays", "Joinery is paused; to continue: `joinery resume`"),

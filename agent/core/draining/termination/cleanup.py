@@ -86,7 +86,10 @@ def _out_of_service_step(cluster: ClusterState, claim: NodeClaim, node: Node) ->
     has_pods_to_delete = any(is_active(pod) and pod not in tolerant_pods for pod in pods)
     attachments = pending_detachments(cluster, node, tolerant_pods)
     if (has_pods_to_delete or attachments) and not node.has_taint(OUT_OF_SERVICE.key):
-        message = f"the instance of node {node.name} is gone, but its pods or volumes are still bound to it"
+        message = (
+            f"the instance of node {node.name} is gone, but pods or volumes are still bound to the Node; Joinery adds "
+            "the out-of-service taint, so that Kubernetes releases them"
+        )
         # Given a node, BeginTermination sets the out-of-service taint. Given a deadline, it only records that.
         set_taint = BeginTermination(Reason("InstanceGone", message), object_ref(claim.meta), object_ref(node.meta))
         return ReconcileResult((set_taint,))

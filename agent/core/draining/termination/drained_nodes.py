@@ -44,7 +44,10 @@ def step_after_drain(cluster: ClusterState, claim: NodeClaim, drain: Drain, inst
 
     if has_time_to_save_data(cluster, drain):
         # EC2 has announced the termination well ahead, as when a capacity reservation expires.
-        data_blocker = DrainBlocker("the data on its disk can be copied until three minutes before EC2's deadline")
+        data_blocker = DrainBlocker(
+            "the instance keeps running until three minutes before EC2's deadline, so that you can copy the data off "
+            "its disk"
+        )
         return ReconcileResult(notices=delay_warnings.drain_notices(cluster, drain, [data_blocker]), next_at=deadline)
 
     attachments = pending_detachments(cluster, node, unfinished_pods)
@@ -68,7 +71,7 @@ def _wait_for_detachment_step(
     actions = (*set_condition(claim, "Drained", "True"), *set_volumes_detached(claim, attachments, now))
     waiting_since = claim.changed_at("VolumesDetached")
     advice = why_detachment_is_stuck(cluster, attachments) or (
-        "if EC2 does not detach an EBS volume, terminating the instance frees it: "
+        "if EC2 does not detach an EBS volume, terminate the instance to free the volume: "
         f"{terminate_instances(cluster.snapshot.cluster.region, instance.id)}"
     )
     notices: tuple[Notice, ...] = ()

@@ -133,13 +133,16 @@ def _suspension_step(cluster: ClusterState, claim: NodeClaim, drain: Drain) -> R
 
     reason = Reason(
         "DisruptionBlocked",
-        f"node {node.name} accepts pods that a capacity limit has kept pending, until its own pods can run elsewhere",
+        (
+            f"the drain of node {node.name} is paused until its own pods can run elsewhere; meanwhile, the node "
+            "accepts pods that a capacity limit has kept pending"
+        ),
     )
     step = suspend_drain_step(claim, reason, "Reopened")
     if step.actions or not is_in_requested_state(cluster, node, step.cordon_request):
         return step  # the node is not uncordoned yet, so the warning below would be untrue
     message = (
-        "it accepts pods again, because its own pods cannot run elsewhere: "
+        "the drain is paused and the node accepts pods again, because its own pods cannot run elsewhere: "
         f"{drain.placements.unschedulable[stuck_pod.key]}"
     )
     blocker = DrainBlocker(message, overdue_at=drain.began_at)  # a time in the past, to warn at once

@@ -44,7 +44,11 @@ class DowntimeCause(Enum):
         "it has no readiness probe, so its replacement would get requests before it listens",
         SuggestedEdit.ADD_PROBE,
     )
-    OLD_POD = "old-pod", "it is more than a day old, and may have state in its memory", SuggestedEdit.ALLOW_HAND_OVER
+    OLD_POD = (
+        "old-pod",
+        "its pod is more than a day old, and may have state in its memory that a move would erase",
+        SuggestedEdit.ALLOW_HAND_OVER,
+    )
     HAND_OVER_OFF = (
         "no-hand-over",
         "it has one replica, and the setting handOver is off",
@@ -66,14 +70,14 @@ class DowntimeCause(Enum):
     EMPTY_DIR = "emptyDir", "it has an emptyDir that looks like data", SuggestedEdit.MARK_DISPOSABLE
     DATA_STORE = (
         "store",
-        "its image or port is that of a database, a cache or a broker, and it has no volume",
+        "its image or port suggests a database, a cache or a broker, and it has no volume to keep the data",
         SuggestedEdit.MARK_DISPOSABLE,
     )
 
     # A single replica for which a hand-over is not needed, not possible or not allowed
     NO_SERVICE = (
         "no-service",
-        "it has one replica and no Service with users, so it is simply evicted",
+        "it has one replica and no Service in use, so a move restarts its pod",
         "if a task can outlast the pod's terminationGracePeriodSeconds, raise that value",
     )
     RECREATE = (
@@ -83,7 +87,10 @@ class DowntimeCause(Enum):
     )
     VOLUME = (
         "volume",
-        "it has one replica, which claims a volume or a device, or writes to a network volume",
+        (
+            "it has one replica, which claims a volume or a device, or writes to a network volume, so Joinery does "
+            "not start a second pod first"
+        ),
         MAINTENANCE_WINDOW_ADVICE,
     )
     NOT_A_DEPLOYMENT = (
@@ -132,7 +139,7 @@ class DowntimeCause(Enum):
     )
     SWITCHOVER = (
         "switchover",
-        "its node can be removed only after its operator has switched the primary to another pod",
+        "its node can be removed only after its operator has switched the database primary to another pod",
         "",
     )
     SEVERAL_PDBS = "two-budgets", "it has several PodDisruptionBudgets", SuggestedEdit.USE_ONE_PDB
@@ -141,7 +148,7 @@ class DowntimeCause(Enum):
     NODE_DISK = "node-disk", "its data is on its node's disk", SuggestedEdit.NETWORK_VOLUME
     LOCAL_VOLUME = (
         "local-volume",
-        "its local volume is marked as disposable and is lost with the node, after which the PVC must be deleted",
+        "its local volume is marked as disposable and is lost with the node, after which you must delete the PVC",
         "",
     )
     PINNED = "pinned", "its nodeSelector or node affinity allows only one node", SuggestedEdit.UNPIN
@@ -157,7 +164,10 @@ class DowntimeCause(Enum):
     DO_NOT_DISRUPT = "annotation", "an annotation such as do-not-disrupt protects it", ""
     TIED = (
         "tied",
-        "its pods can only be evicted all at once, because of a shared volume, a pod affinity or their tolerations",
+        (
+            "its pods can only be evicted all at once, because they share a ReadWriteOnce volume, have a pod affinity "
+            "for each other, or tolerate the drain's taint"
+        ),
         "",
     )
     GANG = "gang", "its pods are a gang (scheduled all or nothing), so evicting one restarts them all", ""
@@ -167,9 +177,9 @@ class DowntimeCause(Enum):
     EXPENDABLE = (
         "expendable",
         (
-            "its pod has a priority below the setting expendablePodsPriorityCutoff, has no controller, or is a "
-            "one-off pod that cannot start, so Joinery provides no node for the pod, which might not run again "
-            "after an eviction"
+            "Joinery provides no node for its pod, which might not run again after an eviction, because the pod has a "
+            "priority below the setting expendablePodsPriorityCutoff, has no controller, or is a one-off pod that "
+            "cannot start"
         ),
         "",
     )
@@ -188,7 +198,7 @@ class DowntimeCause(Enum):
             "its Job reruns an evicted pod; consolidation lets a pod finish once it has run for ten minutes, unless "
             "the Job's podFailurePolicy ignores evictions"
         ),
-        f'if it must not start over, annotate its pod template {names.DO_NOT_DISRUPT}: "true"',
+        f'if its work must not start over, annotate its pod template {names.DO_NOT_DISRUPT}: "true"',
     )
 
     # Workloads that have no downtime at present
@@ -198,7 +208,10 @@ class DowntimeCause(Enum):
             "it prevents consolidation of its node once the pod is a day old, because the pod might then have state in "
             "memory"
         ),
-        f'{SuggestedEdit.ALLOW_HAND_OVER}; if it does keep data, the value "false" stops consolidation from moving it',
+        (
+            f'{SuggestedEdit.ALLOW_HAND_OVER}; if it does keep data, set that annotation to "false", which stops '
+            "consolidation from moving the pod"
+        ),
     )
     REPLACEMENT_STARTS_FIRST = "", "its new pod is ready before the old one stops", ""
     OTHER_REPLICAS_SERVE = "", "its other replicas serve meanwhile", ""

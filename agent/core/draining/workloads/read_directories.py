@@ -81,9 +81,9 @@ def _missing_directory_warning(cluster: ClusterState, reader: DirectoryReader, p
     else:
         constraint = f"a required node affinity for {names.HOSTNAME} In [{', '.join(hostnames)}]"
     message = (
-        f"pod {pod.key} reads {reader.directory} on node {pod.node_name}, which probably lacks the files that "
-        f"fixed worker {min(node.name for node in workers)} has there; to keep it off new nodes, give the pod "
-        f"template of {reader.owner} {constraint}; or create {reader.directory} in the EC2NodeClass's userData; "
+        f"pod {pod.key} reads {reader.directory} on node {pod.node_name}, which probably lacks the files that fixed "
+        f"worker {min(node.name for node in workers)} has there; to keep the pod off new nodes, give the pod template "
+        f"of {reader.owner} {constraint}; or create {reader.directory} in the EC2NodeClass's userData; "
         f"{other_source_advice(cluster, pod)}"
     )
     owner = top_owner(cluster.snapshot, pod)
@@ -93,7 +93,7 @@ def _missing_directory_warning(cluster: ClusterState, reader: DirectoryReader, p
 def other_source_advice(cluster: ClusterState, pod: Pod) -> str:
     """Return advice on how to tell Joinery that the pod can run on new nodes after all."""
     return (
-        "if new nodes get the files in another way, or need none: "
+        "if new nodes get the files in another way, or the pod needs none, turn off this check: "
         f"{read_directory_opt_out_command(pod, cluster.disposable)}"
     )
 

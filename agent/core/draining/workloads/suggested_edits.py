@@ -24,40 +24,45 @@ class SuggestedEdit(StrEnum):
     ADD_PROBE = "give it a readiness probe"
     ALLOW_HAND_OVER = f"if it keeps no data, {_ALLOW_HAND_OVER_ADVICE}"
     SECOND_REPLICA = "if it keeps no state, run two replicas"
-    ENABLE_HAND_OVER = "set handOver: true (from Kubernetes 1.30 on), run joinery install and restart the daemon"
-    GRANT_POD_PATCH = "let the daemon patch pods (from Kubernetes 1.30 on) by running joinery install"
+    ENABLE_HAND_OVER = (
+        "set handOver: true in Joinery's settings (needs Kubernetes 1.30 or later), run joinery install and restart "
+        "the daemon"
+    )
+    GRANT_POD_PATCH = "run joinery install, which lets the daemon patch pods (needs Kubernetes 1.30 or later)"
     RELAX_AFFINITY = (
-        "if they are not essential, turn its pod affinity, anti-affinity and topologySpreadConstraints into preferences"
+        "turn its pod affinity, anti-affinity and topologySpreadConstraints into preferences, if those rules are not "
+        "essential"
     )
     CHANGE_SELECTOR = f"select it by other labels than {names.POD_TEMPLATE_HASH}"
 
     # To save its data, or to accept a loss of data or downtime
-    MARK_DISPOSABLE = "if its data may be lost, mark it as disposable"
+    MARK_DISPOSABLE = "if losing its data is acceptable, mark it as disposable"
     COPY_OR_MARK_DISPOSABLE = f"copy its data to a network volume or, {MARK_DISPOSABLE}"
     ALLOW_DOWNTIME = (
-        "if consolidation may interrupt all single replicas of its NodePool and erase their data outside a "
-        f'persistent volume, annotate the NodePool {names.ALLOW_DOWNTIME}: "true"'
+        "if every single-replica workload in its NodePool can tolerate downtime and the loss of data outside "
+        f'persistent volumes, annotate the NodePool {names.ALLOW_DOWNTIME}: "true"'
     )
     NETWORK_VOLUME = "copy its data to a network volume, and delete the local PVC and its PersistentVolume"
     COPY_DIRECTORY_OR_MARK_DISPOSABLE = (
-        "copy its data to a network volume (the old directory then blocks removal until you allow its loss, as joinery "
-        f"explain node shows) or, {MARK_DISPOSABLE}"
+        "copy its data to a network volume (the old hostPath directory still blocks node removal until you mark it as "
+        f"disposable; joinery explain node shows how) or, {MARK_DISPOSABLE}"
     )
 
     # To make a pod evictable at all
     UNPIN = f"unless it has data on its node, remove {names.HOSTNAME} from its nodeSelector or node affinity"
     MAY_OVERLAP = (
-        f'if it may run twice and be down for a while, annotate its pod template {names.SAFE_TO_EVICT}: "true"'
+        "if two simultaneous copies are safe and a short outage is acceptable, annotate its pod template "
+        f'{names.SAFE_TO_EVICT}: "true"'
     )
     MARK_SAFE_TO_EVICT = f'if it may be lost, annotate it {names.SAFE_TO_EVICT}: "true"'
     ADD_CONTROLLER = f"let a Deployment create it or, {MARK_SAFE_TO_EVICT}"
 
     # To make a PodDisruptionBudget allow an eviction
     MAKE_PODS_READY = "make sure that all pods of its PodDisruptionBudget exist and are ready"
-    RELAX_PDB = "if it can spare a pod for a while, give its PodDisruptionBudget maxUnavailable: 1 instead"
+    RELAX_PDB = "if one pod can be down for a while, give its PodDisruptionBudget maxUnavailable: 1 instead"
     USE_ONE_PDB = "select each pod with only one PodDisruptionBudget, which must allow an eviction"
     DISABLE_OPERATOR_PDB = (
-        "if it may be down for a while, disable its PodDisruptionBudget in the operator's own resource"
+        "if a short outage is acceptable, disable its PodDisruptionBudget in the operator's custom resource"
     )
     ADD_DATABASE_INSTANCE = f"add a database instance or, {DISABLE_OPERATOR_PDB}"
 

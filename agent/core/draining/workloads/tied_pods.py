@@ -33,7 +33,7 @@ def why_tied_together(cluster: ClusterState, pod: Pod) -> str:
 
     has_self_affinity = any(_requires_own_replicas_on_node(pod, term) for term in pod.affinity)
     if has_self_affinity and any(other.owner_uid == pod.owner_uid for other in neighbors):
-        return "must run on the node of the other replicas"
+        return "must run on the same node as the other replicas, because of its pod affinity"
     return ""
 
 
