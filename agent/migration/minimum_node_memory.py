@@ -39,15 +39,15 @@ class MemoryFloor(msgspec.Struct, frozen=True):
         is_raised_for_unmeasured_pods = self.mib > self.measured_mib
         if is_raised_for_unmeasured_pods:
             return (
-                f"Nodes have at least {self.mib / 1024:g} GiB, like the workers, because "
+                f"Nodes have at least {self.mib / 1024:g} GiB of memory, like your existing workers, because "
                 f"{describe_missing_requests(self.unmeasured)} and Joinery cannot measure their usage. Once kubectl "
                 "top nodes shows usage for all nodes, or all pods have requests, lower this value to "
                 f"{self.measured_mib - 1}. See docs/workloads/memory.md."
             )
         return (
-            f"Nodes have at least {self.mib / 1024:g} GiB, because pods that use more than they request soon fill a "
-            "smaller one. Lower this value, in MiB, only if all pods request what they use. "
-            "See docs/workloads/memory.md."
+            f"Nodes have at least {self.mib / 1024:g} GiB, because pods that use more than they request soon exhaust "
+            "the memory of a smaller node. Lower this value (in MiB) only if every pod's memory request covers its "
+            "usage. See docs/workloads/memory.md."
         )
 
 

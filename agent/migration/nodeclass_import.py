@@ -185,7 +185,10 @@ def node_class_from_template(
 
     for field, value in template.items():
         if field not in _HANDLED_TEMPLATE_FIELDS and _differs_from_default(value):
-            notes.append(f"the launch template sets {field}, for which an EC2NodeClass has no field")
+            notes.append(
+                f"the launch template sets {field}, for which an EC2NodeClass has no field, so new nodes launch "
+                "without that setting"
+            )
     is_dedicated = (template.get("Placement") or {}).get("Tenancy") == DEDICATED
     return ImportedNodeClass(spec, user_data.kubelet, platform.architecture, capacity_types, is_dedicated)
 
@@ -209,7 +212,7 @@ def _convert_user_data(template: Description, notes: list[str]) -> ImportedUserD
     except InvalidUserData as error:
         notes.append(
             f"{_without_excerpts(str(error))}. The userData is left out: add its labels and taints to the NodePool, "
-            "and rewrite whatever it does besides joining"
+            "and put any setup commands other than the join into spec.userData of the EC2NodeClass"
         )
         return ImportedUserData("", KubeletOptions())
     notes += imported.notes
@@ -230,7 +233,10 @@ def _image_fields(
     """Return ``amiFamily`` and ``amiSelectorTerms``. Raises ``MissingDescription`` for an unsupported system."""
     unsupported_name = unsupported_system(image_id, image)
     if unsupported_name == AMAZON_LINUX_2:
-        notes.append(f"{unsupported_name} is not supported, so new nodes get the base image of Amazon Linux 2023")
+        notes.append(
+            f"{unsupported_name} is not supported, so new nodes get the base image of Amazon Linux 2023 instead; check "
+            "that your userData works on that system"
+        )
         return {"amiFamily": "AL2023", "amiSelectorTerms": [{"alias": f"al2023@{LATEST}"}]}
     if unsupported_name:
         raise MissingDescription(
@@ -243,13 +249,16 @@ def _image_fields(
         fields["amiSelectorTerms"] = [{"ssmParameter": parameter}]
         if not _AWS_PUBLIC_PARAMETER.match(parameter):
             notes.append(
-                "Joinery's IAM policy only reads AWS's own images; grant the daemon's role ssm:GetParameter on "
-                f"{parameter}"
+                "the AMI ID comes from your own SSM parameter, which Joinery's IAM policy does not cover; grant the "
+                f"daemon's role ssm:GetParameter on {parameter}"
             )
     elif image_id:
         fields["amiSelectorTerms"] = [{"id": image_id}]
     else:
-        notes.append(f"the launch template names no image, so the newest one of {platform.family} is used")
+        notes.append(
+            f"the launch template names no image, so new nodes get the newest {platform.family} AMI; to choose "
+            "another, set spec.amiSelectorTerms"
+        )
     if not platform.is_known:
         notes.append(
             f"the operating system of {image_id or 'the image'} is a guess: check amiFamily: {platform.family}"
@@ -273,7 +282,7 @@ def _block_device_mappings(template: Description, image: Description | None, not
             if not is_instance_store:  # then it is a NoDevice entry
                 notes.append(
                     f"the launch template suppresses the AMI's disk {device} (NoDevice), which an EC2NodeClass cannot "
-                    "do"
+                    "do, so new nodes get that disk if their AMI defines it"
                 )
             continue
 
@@ -283,8 +292,9 @@ def _block_device_mappings(template: Description, image: Description | None, not
             disk["volumeSize"] = f"{size_gib}Gi"
         elif "snapshotID" not in disk:
             notes.append(
-                f"the size of disk {device} comes from the image, and is not known; add a blockDeviceMapping with "
-                "volumeSize, or the disk keeps the image's settings"
+                f"the size of disk {device} comes from the AMI and is not known, so the launch template's settings for "
+                "that disk are left out; to keep those settings, add the disk to spec.blockDeviceMappings with a "
+                "volumeSize"
             )
             continue
         if ebs.get("DeleteOnTermination") is False:
@@ -300,7 +310,10 @@ def _security_group_terms(template: Description, notes: list[str]) -> list[dict[
     terms = [{"id": group_id} for group_id in dict.fromkeys(group_ids)]
     terms += [{"name": group_name} for group_name in template.get("SecurityGroups") or ()]
     if not terms:
-        notes.append("the launch template names no security group, so the VPC's default group is used")
+        notes.append(
+            "the launch template names no security group, so new nodes get the VPC's default security group; to use "
+            "another, edit spec.securityGroupSelectorTerms"
+        )
         return [{"name": "default"}]
     return terms
 
@@ -317,8 +330,8 @@ def _instance_profile(template: Description, notes: list[str]) -> str:
         )
         return _PROFILE_PLACEHOLDER
     notes.append(
-        f"the role of instance profile {name} also needs permission to read the join token (docs/operate/security.md, "
-        "The node)"
+        f"the role of instance profile {name} must be allowed to read the join token, or new nodes cannot join the "
+        "cluster (docs/operate/security.md, The node)"
     )
     return name
 
@@ -342,11 +355,13 @@ def _metadata_fields(options: Description, notes: list[str]) -> dict[str, Any]:
     metadata_options = _rename_fields(options, _METADATA_FIELD_NAMES)
     if options.get("InstanceMetadataTags") == "enabled":
         notes.append(
-            "tags are not in the instance metadata of new nodes; scripts that read them there must call the EC2 API"
+            "the launch template's InstanceMetadataTags is not carried over, so tags are not in the instance metadata "
+            "of new nodes; change any script that reads tags there to call the EC2 API"
         )
     if "httpTokens" not in metadata_options:  # an EC2NodeClass then requires tokens
         notes.append(
-            "nodes allow IMDSv2 only; if anything on them still uses IMDSv1, set metadataOptions.httpTokens: optional"
+            "new nodes allow IMDSv2 only; if a script or pod still uses IMDSv1, set metadataOptions.httpTokens: "
+            "optional in the EC2NodeClass"
         )
     return {"metadataOptions": metadata_options} if metadata_options else {}
 
@@ -355,15 +370,20 @@ def _placement_fields(placement: Description, notes: list[str]) -> dict[str, Any
     for field in ("HostId", "HostResourceGroupArn"):
         if placement.get(field):
             notes.append(
-                f"the placement {field} {placement[field]} is not carried over; Joinery does not use Dedicated Hosts"
+                f"the launch template's placement {field} {placement[field]} is not carried over, because Joinery does "
+                "not use Dedicated Hosts"
             )
     if placement.get("Tenancy") == "host":
         notes.append(
             "instances run on Dedicated Hosts, which Joinery cannot use: new nodes share their hardware with other "
-            f"accounts. For Dedicated Instances, require {names.TENANCY}: {DEDICATED}"
+            f"accounts. To get Dedicated Instances instead, add the requirement {names.TENANCY}: {DEDICATED} to the "
+            "NodePool"
         )
     if placement.get("PartitionNumber"):
-        notes.append(f"the partition {placement['PartitionNumber']} of the placement group is not carried over")
+        notes.append(
+            f"the partition {placement['PartitionNumber']} of the placement group is not carried over, so EC2 chooses "
+            "a partition for each new node"
+        )
 
     if placement.get("GroupId"):
         return {"placementGroupSelector": {"id": placement["GroupId"]}}
@@ -375,14 +395,19 @@ def _placement_fields(placement: Description, notes: list[str]) -> dict[str, Any
 def _cpu_fields(template: Description, notes: list[str]) -> dict[str, Any]:
     if (template.get("CreditSpecification") or {}).get("CpuCredits") == "standard":
         notes.append(
-            "the launch template's CpuCredits: standard is not carried over, so burstable instances get the "
-            "account's default credit mode"
+            "the launch template's CpuCredits: standard is not carried over, so burstable instances get the account's "
+            "default credit mode; if that mode is unlimited, EC2 charges for extra CPU credits"
         )
     cpu_options = template.get("CpuOptions") or {}
     if cpu_options.get("AmdSevSnp") == "enabled":
-        notes.append("AMD SEV-SNP is not carried over; the memory of new nodes is not encrypted with it")
+        notes.append(
+            "AMD SEV-SNP is not carried over; keep workloads that need this memory encryption on your existing nodes"
+        )
     if cpu_options.get("CoreCount") or cpu_options.get("ThreadsPerCore") == 1:
-        notes.append("the number of cores and threads is not carried over; instances get their type's default")
+        notes.append(
+            "the number of cores and threads (CpuOptions) is not carried over, so new nodes get the default number "
+            "for their instance type"
+        )
 
     if cpu_options.get("NestedVirtualization") == "enabled":
         return {"cpuOptions": {"nestedVirtualization": "enabled"}}
@@ -408,10 +433,16 @@ def _network_fields(interfaces: list[Description], notes: list[str]) -> dict[str
     has_own_subnet = any(other.get("SubnetId") for other in others)
     has_own_groups = any(other.get("Groups") not in (None, first.get("Groups")) for other in others)
     if has_own_subnet or has_own_groups:
-        notes.append("additional network interfaces get the subnet and security groups of the first, not their own")
+        notes.append(
+            "on new nodes, additional network interfaces get the subnet and security groups of the first interface, "
+            "because an EC2NodeClass cannot set these per interface"
+        )
     for name, value in first.items():
         if name not in _HANDLED_INTERFACE_FIELDS and value not in (None, "", False, 0, [], {}):
-            notes.append(f"the network interface sets {name}, which is not carried over")
+            notes.append(
+                f"the launch template's network interface sets {name}, which is not carried over, so new nodes launch "
+                "without that setting"
+            )
     return fields
 
 
@@ -510,8 +541,8 @@ def reservation_selector_terms(specification: Description, notes: list[str]) -> 
     )
     if has_resource_group:
         notes.append(
-            "capacity reservations are selected by a resource group, which is not carried over; name the "
-            "reservations in capacityReservationSelectorTerms, by id or tags"
+            "capacity reservations are selected by a resource group, which is not carried over; to use those "
+            "reservations, select them by ID or tags in spec.capacityReservationSelectorTerms of the EC2NodeClass"
         )
 
     terms = [{"id": reservation_id} for reservation_id in reservation_ids if reservation_id]

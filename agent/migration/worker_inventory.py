@@ -112,7 +112,8 @@ def read_worker_inventory(api: KubeApi, session: AwsSession, chosen_names: Seque
             memberships_by_target = read_memberships(session, vpcs, bound_target_groups(api))
         except Denied as error:
             notes.append(
-                f"new nodes join no load balancer, because the workers' load balancers cannot be read: {error}"
+                "new nodes will not be registered with any load balancer, because the workers' load balancers cannot "
+                f"be read: {error}"
             )
     contents = _read_contents(api)
     volumes = _read_volumes(session, [instances[name]["InstanceId"] for name in worker_names])

@@ -290,7 +290,11 @@ def _require_labeled_node(cluster: ClusterState, name: str, node: Node | None) -
     # The daemon removes the label when it rolls back a single replica that cannot start elsewhere.
     rollback_message = single_replica_rollback.describe_rollback(cluster, node) if node is not None else ""
     raise DrainHalted(
-        rollback_message or f"node {name} no longer exists, or no longer has the label {names.REPLACE_LABEL}"
+        rollback_message
+        or (
+            f"node {name} no longer exists, or no longer has the label {names.REPLACE_LABEL}, which marks it for "
+            "replacement"
+        )
     )
 
 

@@ -100,8 +100,8 @@ def read_address_uses(api: KubeApi, snapshot: Snapshot, node_names: Collection[s
                 "--overwrite", "node", node_name, destroys="all data on the node, once it is removed"
             )
             uses.servers[node_name] = (
-                f"{message}, so a server such as a database may run directly on the instance; to allow the loss of "
-                f"all data on the instance: {command}"
+                f"{message}, so a server such as a database may run directly on the instance; if losing all data on "
+                f"the instance is acceptable: {command}"
             )
     return uses
 

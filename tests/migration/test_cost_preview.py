@@ -210,7 +210,10 @@ def test_cost_names_services_that_depend_on_a_workers_address(cluster: Cluster, 
     assert first_step(tmp_path)["keptBy"]["a"] == named
     assert f"a: {named}" in script_of(tmp_path, "addresses")
     assert f"warn: a: {named}" in dry_replace(tmp_path, "a")
-    assert "a proxy or DNS record may send requests there, for the node ports of Service default/web;" in said
+    assert (
+        "a proxy or DNS record outside the cluster may use the node's address to reach the node ports of Service "
+        "default/web;"
+    ) in said
 
 
 def test_worker_with_a_database_is_removed_in_no_step_until_marked_as_disposable(cluster, tmp_path):
@@ -283,7 +286,10 @@ def test_pods_without_requests_count_with_their_measured_usage(cluster: Cluster,
 
     blind = cost(tmp_path, "--region", REGION)
     assert "This assumes 200 MiB each for 6 pods without a memory request." in blind.stdout
-    assert re.search(r"pods request no memory \(default/java-0, .* may count as idle", " ".join(blind.stdout.split()))
+    assert re.search(
+        r"pods request no memory \(default/java-0, .* may count the memory that they use as idle",
+        " ".join(blind.stdout.split()),
+    )
     where = ("--kubeconfig", str(tmp_path / "admin.conf"), "--settings", str(tmp_path / "none"))
     replaced = CliRunner().invoke(root, ["replace", "--dry-run", "a", *where], catch_exceptions=False)
     assert "warn: 3 pods request no memory (default/java-0, " in replaced.stderr
@@ -414,7 +420,7 @@ def test_cost_and_replace_name_pods_that_use_more_than_they_request(cluster: Clu
     where = ("--kubeconfig", str(tmp_path / "admin.conf"), "--settings", str(tmp_path / "none"))
     replaced = CliRunner().invoke(root, ["replace", "--dry-run", "a", *where], catch_exceptions=False)
     assert f"warn: {which}" in replaced.stderr
-    assert "it counts as 1280Mi of memory based on its measured usage, and requests 256Mi" in replaced.stdout
+    assert "Joinery counts it as 1280Mi of memory based on its measured usage, but it requests 256Mi" in replaced.stdout
 
 
 def test_replace_names_a_single_stateful_set_and_its_data_in_an_empty_dir(cluster: Cluster, tmp_path: Path) -> None:
@@ -464,7 +470,7 @@ def test_cost_and_replace_protect_nodes_needed_by_scaled_workloads_or_local_only
     assert found["keptFor"] | {"a": "LastPlace", "b": "Pods"} == found["keptFor"]
     warned = " ".join(dry_replace(tmp_path, "a").split())
     for workload in ("Deployment default/worker", "ScaledJob default/tasks"):
-        assert f"warn: {workload} could run its next pod only on a " in warned
+        assert f"warn: {workload} could run its next pod only on a, which would be removed" in warned
     assert "imagePullPolicy: Never" in dry_replace(tmp_path, "b").partition("node b cannot be replaced")[2]
 
 

@@ -60,7 +60,7 @@ def test_similar_workers_share_a_nodepool_and_nodepools_share_a_nodeclass(cluste
     assert {term["id"] for term in classes["workers"]["subnetSelectorTerms"]} == set(cluster.world.subnets.values())
     assert classes["workers"]["securityGroupSelectorTerms"] == [{"id": cluster.world.group}]
     assert classes["workers-2"]["metadataOptions"]["httpPutResponseHopLimit"] == 2
-    assert "nothing else that Ansible" in done.stderr
+    assert "nothing else that was installed on your workers by Ansible" in done.stderr
 
 
 def test_conflicting_descheduler_is_reported_with_the_edit_that_fixes_it(cluster: Cluster, tmp_path: Path) -> None:
@@ -382,7 +382,7 @@ def test_a_small_root_disk_grows_only_in_a_new_class(cluster: Cluster, tmp_path:
     [pool], [node_class] = manifests(done, "NodePool").values(), manifests(done, "EC2NodeClass").values()
     disks = node_class["spec"]["blockDeviceMappings"]
     assert [one["ebs"]["volumeSize"] for one in disks] == ["40Gi", "10Gi"]
-    assert "a, b: a new EC2NodeClass gets a disk of 40 GiB" in done.stderr
+    assert "a, b: nodes of a new EC2NodeClass get a disk of 40 GiB" in done.stderr
 
     disks[0]["ebs"]["volumeSize"] = "20Gi"  # as 0.8.0 wrote it, with a pool for each worker
     cluster.api.create(api_paths.node_classes(), node_class)
@@ -416,7 +416,7 @@ def imported(cluster: Cluster, kind: str, **changes: Json) -> tuple[dict[str, Js
     [
         ({}, "t3", "a: new nodes are T3 instead of T2"),
         ({"image": {"Public": False, "EnaSupport": True}}, "t3", "needs an NVMe driver"),
-        ({"image": {"Public": False, "EnaSupport": False}}, "t2", "T3 needs an image with ENA support"),
+        ({"image": {"Public": False, "EnaSupport": False}}, "t2", "AMI is not marked as having ENA support"),
         ({"instance": {"Placement": {"AvailabilityZoneId": "use1-az3"}}}, "t2", "worker's zone offers no T3"),
     ],
 )

@@ -166,6 +166,10 @@ def _replace_jinja(script: str, notes: list[str]) -> str:
         if "'" not in line:  # within single quotes, the shell would not run the command
             new_line = re.sub(r"\{\{ *([\w.]+) *\}\}", r"$(cloud-init query \1)", line)
         if jinja := re.search(r"\{[{%][^}]*\}*", new_line):  # {{ ... }} or {% ... %}
-            notes.append(f"cloud-init no longer fills in {quote_excerpt(jinja[0])}; use the command cloud-init query")
+            notes.append(
+                f"cloud-init no longer fills in {quote_excerpt(jinja[0])} in the imported userData, because the script "
+                "is no longer a Jinja template; rewrite that expression in shell, and read instance data with the "
+                "command cloud-init query"
+            )
         new_lines.append(new_line)
     return "\n".join(new_lines)

@@ -43,16 +43,17 @@ _NOTE_BY_PATTERN: Final = {
     # apt-get install -y kubelet, also across continued lines
     r"\b(apt|apt-get|dnf|yum)\b(.|\\\n)*\binstall\b(.|\\\n)*\bkubelet\b": (
         "userData installs Kubernetes itself, so you must edit userData whenever you upgrade the cluster. If the "
-        "script does nothing else, delete it: Joinery then installs containerd and the cluster's own version"
+        "script does nothing else, delete the script: Joinery then installs containerd and the cluster's Kubernetes "
+        "version"
     ),
     # mdadm --create, followed anywhere by /var/lib/kubelet
     r"(?s)\bmdadm\b.*--create.*/var/lib/(kubelet|containerd)": (
-        "userData puts the kubelet's directory on local disks, which Joinery does not account for; replace that with "
-        "instanceStorePolicy: RAID0"
+        "userData puts the kubelet's directory on local disks, whose capacity Joinery does not count as ephemeral "
+        "storage; replace those commands with instanceStorePolicy: RAID0 in the EC2NodeClass"
     ),
     r"(?m)^#include": (
-        "userData includes files from elsewhere, which were not read; make sure that those files do not run kubeadm "
-        "join"
+        "userData includes files with #include, which Joinery has not read; make sure that those files do not run "
+        "kubeadm join"
     ),
     # reboot or shutdown -r outside a comment, or cloud-init's power_state
     r"(?m)^[^#\n]*\b(reboot|shutdown +-r)\b|^power_state:": "userData may reboot; any reboot must come after the join",
@@ -105,7 +106,10 @@ def import_user_data(user_data: str) -> ImportedUserData:
     if rewriter.has_found_join and scripts and all(rewriter.only_joins(script.text) for script in scripts):
         parts = [part for part in parts if part not in scripts]
         notes = [note for note in notes if FRESH_TOKEN_PHRASE not in note]
-        notes.append("userData's script only joined the node, which Joinery does itself, so it is left out")
+        notes.append(
+            "userData's script only joined the node, which Joinery does itself, so the script is left out of the "
+            "EC2NodeClass"
+        )
 
     new_user_data = _combine_parts(parts)
     # Files may be encoded within their parts, so their plain texts are searched too.
@@ -165,21 +169,22 @@ def _review_notes(
     """Yield the notes on what the user should check in the new userData as a whole."""
     if other_distribution:
         yield (
-            f"userData joins nodes to {other_distribution}, but Joinery joins them with kubeadm: a cluster that was "
-            "not created by kubeadm cannot use these nodes"
+            f"userData joins nodes to {other_distribution}, but Joinery joins them with kubeadm: use these manifests "
+            "only if your cluster was created by kubeadm"
         )
     elif has_user_data and not rewriter.has_found_join:
         yield (
-            "no join command was recognized in userData; if it has one, remove it, because Joinery joins nodes itself"
+            "no join command was recognized in userData; if userData does join the node, remove that command, because "
+            "Joinery joins nodes itself"
         )
     for pattern, note in _NOTE_BY_PATTERN.items():
         if re.search(pattern, searchable_text):
             yield note
     if has_user_data and rewriter.kubelet.has_remaining_flags:
         yield (
-            "userData still gives the kubelet labels or settings that are now in the manifests too; remove them from "
-            "userData before you change them in the manifests, because the flags and drop-in files in userData take "
-            "precedence"
+            "userData still gives the kubelet labels or settings that are now in the manifests too; remove these "
+            "duplicates from userData, or later changes to them in the manifests have no effect, because the flags and "
+            "drop-in files in userData take precedence"
         )
 
 
@@ -191,8 +196,8 @@ def _kubelet_notes(kubelet: KubeletOptions) -> Iterator[str]:
         yield "userData joins control-plane nodes, but Joinery launches only workers; keep this group"
     if "discovery-file" in kubelet.join_flags:
         yield (
-            "userData joined with a discovery file; joining with a token needs anonymous access to the ConfigMap "
-            "cluster-info"
+            "userData joined with a discovery file, but new nodes join with a bootstrap token; make sure that the API "
+            "server allows anonymous requests to read ConfigMap kube-public/cluster-info"
         )
 
 

@@ -55,7 +55,9 @@ _EKS_API_GROUP: Final = "node.eks.aws"
 _REASON_BY_FORBIDDEN_COMMAND: Final = {
     # hostnamectl set-hostname NAME, or hostname NAME, but not hostname -f
     re.compile(r"hostnamectl .*\b(set-)?hostname \S|hostname (-[bF] )?[^-]"): NODE_NAME_REASON,
-    re.compile(r"kubeadm .*\breset\b"): "it would delete the certificate that the node may already have",
+    re.compile(r"kubeadm .*\breset\b"): (
+        "kubeadm reset would delete any kubelet certificate that the node has already received"
+    ),
     re.compile(r"cfn-signal\b"): "new instances belong to no CloudFormation stack",
     # aws autoscaling complete-lifecycle-action
     re.compile(
@@ -171,7 +173,8 @@ class JoinRewriter:
 
         if not script.is_readable:
             self.notes.append(
-                f"{source.location()}: parts of this script could not be parsed; review the whole script in the output"
+                f"{source.location()}: parts of this script could not be parsed; review the whole script in "
+                "spec.userData, and check that no old join command or token remains"
             )
         return apply_edits(source.text, edits)
 
@@ -197,7 +200,8 @@ class JoinRewriter:
         elif source.gets_token and has_join_command(source.text):  # such as a Python script
             self.has_found_join = True
             self.notes.append(
-                f"{source.location()}: this is not a shell script; make its kubeadm join use $BOOTSTRAP_TOKEN"
+                f"{source.location()}: this is not a shell script, so Joinery cannot rewrite its kubeadm join; edit "
+                "that command to take the token from the environment variable $BOOTSTRAP_TOKEN"
             )
         return _JOIN_IN_SYSTEMD_UNIT.sub(r"\1/bin/true", source.text)
 
@@ -271,8 +275,8 @@ class JoinRewriter:
                 self.kubelet.join_flags[name] = restore(value)
             elif name == "config" and not self._has_join_configuration:
                 self.notes.append(
-                    f"{location}: the configuration {quote_excerpt(restore(value))} could not be read and is no longer "
-                    "used; add its labels, taints and kubelet settings to the manifests"
+                    f"{location}: kubeadm join's configuration {quote_excerpt(restore(value))} could not be read and "
+                    "is no longer used; add its labels, taints and kubelet settings to the manifests"
                 )
 
     def _join_arguments(self) -> str:

@@ -91,7 +91,10 @@ def test_data_that_may_be_on_a_node_causes_a_caution():
     )
     guarded, unused, _ = find_removal_warnings(world, {"old-1"}, (), None)
     assert guarded.startswith("old-1: PodDisruptionBudget default/manager may protect the only copy of a volume")
-    assert unused.endswith("has the data of PersistentVolumeClaim default/data; look for /mnt/data on these nodes")
+    assert unused.endswith(
+        "has the data of PersistentVolumeClaim default/data; before you remove these nodes, check whether one of them "
+        "has the directory /mnt/data"
+    )
 
 
 def test_local_data_is_reported_with_the_command_that_marks_it_as_disposable():
