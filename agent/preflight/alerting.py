@@ -36,7 +36,7 @@ def check_notification_urls(context: CheckContext) -> Iterator[Finding]:
 
     if _WEBHOOK not in configured_settings:
         if _HEARTBEAT in configured_settings:
-            consequence = "you are notified only if the daemon is down"
+            consequence = "you are notified only if the daemon is down, not of other problems"
         else:
             consequence = "nobody is notified when something fails"
         message = f"{consequence}, unless Prometheus alerts on the daemon's metrics"
@@ -53,7 +53,7 @@ def check_notification_urls(context: CheckContext) -> Iterator[Finding]:
         yield Finding(CHECK, "ok", "webhookUrl and heartbeatUrl are set on the daemon's host")
     elif all(webhook.host_of(url) for url in urls.values()):  # an invalid URL was reported above
         chat_host, monitor_host = map(webhook.host_of, urls.values())
-        message = f"problems are sent to {chat_host} and a heartbeat to {monitor_host}; --send-test tests both"
+        message = f"problems are sent to {chat_host} and a heartbeat to {monitor_host}; to test both, add --send-test"
         yield Finding(CHECK, "ok", message)
 
 

@@ -181,7 +181,10 @@ def check_credential(context: CheckContext) -> Iterator[Finding]:
     """
     path = token_file(context.kubeconfig)
     if path is None:
-        message = f"{context.kubeconfig} names no token file, so it is not the daemon's kubeconfig"
+        message = (
+            f"{context.kubeconfig} names no token file, so it is not the daemon's kubeconfig, and the expiry of the "
+            "daemon's token was not checked"
+        )
         yield Finding("credential", "unknown", message)
         return
     try:
@@ -199,7 +202,7 @@ def check_credential(context: CheckContext) -> Iterator[Finding]:
     if seconds_left <= 0:
         yield Finding("credential", "fail", f"{token.sub}: expired", _RENEWAL_ADVICE)
     elif seconds_left < _TOKEN_WARNING_SECONDS:
-        message = f"{validity}; the daemon should have renewed this token after half a day"
+        message = f"{validity}; the daemon should have renewed this ServiceAccount token when it was half a day old"
         yield Finding("credential", "warn", message, "check the daemon's log")
     else:
         yield Finding("credential", "ok", validity)
@@ -229,7 +232,8 @@ def check_other_autoscalers(context: CheckContext) -> Iterator[Finding]:
             "neighbours",
             "warn",
             message,
-            "use taints to give each autoscaler its own pods, or scale Cluster Autoscaler to 0",
+            "use taints and tolerations so that each pod fits only one autoscaler's nodes, or scale Cluster "
+            "Autoscaler to 0",
         )
     elif karpenter is None:
         yield Finding("neighbours", "ok", "neither Karpenter nor Cluster Autoscaler is running")
@@ -242,7 +246,7 @@ def check_pod_network(context: CheckContext) -> Iterator[Finding]:
         yield Finding("network", "ok", f"pods get addresses from {', '.join(plugins)}")
     else:
         fix = "without one, no new node becomes Ready; install Flannel, Calico or another"
-        summary = FindingSummary("no new node becomes Ready without a pod network, and none was found")
+        summary = FindingSummary("no known CNI plugin was found; new nodes need one to become Ready")
         yield Finding("network", "warn", "no known pod network was found", fix, summary)
 
 

@@ -79,8 +79,8 @@ def check_single_replicas(context: CheckContext) -> Iterator[Finding]:
         yield Finding(
             REPLICAS,
             "ok",
-            "of the workloads that can run on Joinery's nodes, none was found whose eviction would take a "
-            "Service down or destroy data",
+            "found no workload that can run on Joinery's nodes and whose eviction would take a Service down or "
+            "destroy data",
         )
     yield from _consolidation_notes(assessments)
 
@@ -191,12 +191,16 @@ def _check_registration_permissions(context: CheckContext, arn: str, subject: st
         denied = [action for action in WRITE_ACTIONS if not is_allowed(context, caller_role_arn(context), action, arn)]
     except AwsError as error:
         message = (
-            f"{subject} is suitable for new nodes; the permission to register targets could not be checked: {error}"
+            f"{subject} is suitable for new nodes, but the IAM permission to register targets could not be checked: "
+            f"{error}"
         )
         return Finding(GROUPS, "unknown", message)
     if denied:
         statement = format_allow_statement(WRITE_ACTIONS, [arn])
-        fix = f"add the target group to target_group_arns in Terraform, or add to this host's role: `{statement}`"
+        fix = (
+            "add the target group to target_group_arns in Terraform, or add this statement to this host's IAM role: "
+            f"`{statement}`"
+        )
         return CallerFinding(GROUPS, "fail", f"{subject}: {denied[0]} is not allowed", fix)
     return Finding(GROUPS, "ok", f"{subject} accepts new nodes")
 

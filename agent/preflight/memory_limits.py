@@ -29,5 +29,5 @@ def check_memory_limits(context: CheckContext) -> Iterator[Finding]:
 
     message = describe_limit_above_node_memory(pods, node_bytes_by_pod)
     if message:
-        fix = "nodes are sized by requests, so raise the container's memory request or lower its limit"
+        fix = "Joinery sizes nodes by requests, not limits, so raise the container's memory request or lower its limit"
         yield Finding("limits", "warn", message, fix)

@@ -111,7 +111,13 @@ def _check_pods_keep_role(context: CheckContext) -> Iterator[Finding]:
                 f"of {format_node_classes([name])}, which have instance profile {resolved.instance_profile}"
             )
             yield Finding(
-                "pod-role", "unknown", message, "make sure that the new role has the permissions that these pods use"
+                "pod-role",
+                "unknown",
+                message,
+                (
+                    "make sure that the IAM role of the EC2NodeClass's instance profile has the permissions that "
+                    "these pods use"
+                ),
             )
 
     # Some pod networks need more hops, so never advise fewer than the pods have now.
@@ -124,8 +130,8 @@ def _check_pods_keep_role(context: CheckContext) -> Iterator[Finding]:
             "to the metadata service"
         )
         fix = (
-            "give these pods AWS credentials of their own; or keep them off these nodes with a nodeSelector; or set "
-            f"spec.metadataOptions.httpPutResponseHopLimit: {hop_limit} and grant their permissions to the "
+            "give these pods AWS credentials of their own; or keep the pods off Joinery's nodes with a nodeSelector; "
+            f"or set spec.metadataOptions.httpPutResponseHopLimit: {hop_limit} and grant their permissions to the "
             "EC2NodeClass's role"
         )
         yield Finding("pod-role", "warn", message, fix)
@@ -150,14 +156,15 @@ def check_shared_role(context: CheckContext) -> Iterator[Finding]:
             # error suggests that the policy is not limited, and gets a warning rather than "unknown".
             this_instance = f", including this one, {context.caller_instance_id}" if context.caller_instance_id else ""
             doubt = (
-                f"IAM does not confirm that the daemon's policy names only the control plane's instances{this_instance}"
+                "Joinery could not verify that the daemon's IAM policy applies only to the control plane's "
+                f"instances{this_instance}"
             )
             yield Finding("shared-role", "warn", f"{sharing}, and {doubt}", fix)
             continue
         if applies_to_any_instance:
             danger = (
-                "anyone who can use the role there has the daemon's permissions to launch instances and replace the "
-                "join token"
+                "anyone who can use the role on those nodes has the daemon's permissions to launch instances and "
+                "replace the join token"
             )
             yield Finding("shared-role", "warn", f"{sharing}: {danger}", f"{fix}; no other policy may allow these")
 

@@ -32,7 +32,8 @@ PRINT_POLICY_ADVICE: Final = "to print the daemon's IAM policy: `joinery import 
 ANY_INSTANCE: Final = "i-00000000000000000"
 """A made-up instance that no policy names. What IAM allows for this one, it allows for any instance."""
 _RUN_AS_DAEMON_ADVICE: Final = (
-    "run this check on a control-plane node without AWS_PROFILE, AWS_ACCESS_KEY_ID and ~/.aws"
+    "to test the daemon's permissions, run this check on a control-plane node without AWS_PROFILE, AWS_ACCESS_KEY_ID "
+    "and ~/.aws"
 )
 _OTHER_CREDENTIALS_SUMMARY: Final = FindingSummary("checked with your AWS credentials, not the daemon's")
 
@@ -77,12 +78,15 @@ def check_caller(context: CheckContext) -> Iterator[Finding]:
     yield Finding(check, "unknown", message, _RUN_AS_DAEMON_ADVICE, _OTHER_CREDENTIALS_SUMMARY)
 
     if not any(node.instance_profile for node in context.workers if node.is_control_plane):
-        message = "the control plane has no instance profile, so it has no AWS permissions of its own"
+        message = "the control plane has no instance profile, so the daemon gets no AWS permissions from its instance"
         yield Finding(check, "warn", message, PRINT_POLICY_ADVICE)
     for role in context.daemon_roles or ():
         denied_actions = [action for action in _BASIC_DAEMON_ACTIONS if not is_allowed(context, role, action, "*")]
         if denied_actions:
-            message = f"the control plane ({role}) is not allowed to call {', '.join(denied_actions)}"
+            message = (
+                f"the control plane's role ({role}) is not allowed to call {', '.join(denied_actions)}, which the "
+                "daemon needs"
+            )
             yield Finding(check, "fail", message, PRINT_POLICY_ADVICE)
 
 
@@ -99,7 +103,10 @@ def check_control_plane_instances(context: CheckContext) -> Iterator[Finding]:
         lacks_allow = error.denial is not None and not error.denial.advice
         if not lacks_allow or not context.caller_instance_id:
             raise
-        message = f"the daemon's IAM policy is missing, or does not name this instance, {context.caller_instance_id}"
+        message = (
+            "the daemon's IAM policy is not attached to this host's role, or does not name this instance, "
+            f"{context.caller_instance_id}"
+        )
         yield Finding("daemon-rights", "fail", message, f"{PRINT_POLICY_ADVICE}, with your own credentials")
         return
 
@@ -125,8 +132,8 @@ def _check_parameter_access(context: CheckContext, check: str, subject: str, rol
         is_simulation_denied = isinstance(error, Denied) and error.denial is not None
         if is_simulation_denied:
             fix = (
-                f"to check it, use credentials that may call {SIMULATE_ACTION}; the daemon does not need that "
-                "permission"
+                f"to check this, use AWS credentials that are allowed to call {SIMULATE_ACTION}; the daemon does not "
+                "need that permission"
             )
             return UntestedFinding(check, "unknown", f"{subject}: could not be checked", fix)
         return Finding(check, "unknown", f"{subject}: could not be checked: {error}")

@@ -30,8 +30,8 @@ def check_interruptions(context: CheckContext) -> Iterator[Finding]:
         yield _check_queue(context, queue_name)
     elif any(allows_capacity_type(pool, "spot") for pool in context.pools):
         message = (
-            "interruptionQueue is not set, so Joinery polls EC2 for spot interruptions every 30 s; spot nodes have "
-            "less time to drain"
+            "the setting interruptionQueue is not set, so Joinery polls EC2 for spot interruptions every 30 s, which "
+            "leaves spot nodes less time to drain"
         )
         yield Finding(
             CHECK,
@@ -68,7 +68,7 @@ def _check_queue(context: CheckContext, name_or_url: str) -> Finding:
         if isinstance(error, Gone):
             fix = "correct interruptionQueue, or create the queue: interruption_queue = true in Terraform"
         else:
-            fix = "interruptionQueue must be the name or URL of a queue in the cluster's region"
+            fix = "the setting interruptionQueue must be the name or URL of an SQS queue in the cluster's region"
         return Finding(CHECK, "fail", message, fix)
     return Finding(CHECK, "ok", f"interruption notices are read from the queue {name_or_url}")
 

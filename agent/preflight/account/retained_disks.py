@@ -49,7 +49,14 @@ def check_disk_permissions(context: CheckContext) -> Iterator[Finding]:
         elif not permissions[action]:
             yield Finding(CHECK, "warn", f"the daemon is not allowed to call {action}, so {consequence}", fix, summary)
     if permissions.get(_RETAIN_ACTION) and permissions.get(_LIST_ACTION):
-        yield Finding(CHECK, "ok", "the daemon is allowed to retain disks with data, and list the retained disks")
+        yield Finding(
+            CHECK,
+            "ok",
+            (
+                "the daemon is allowed to retain EBS volumes with data when their instance is terminated, and to list "
+                "those volumes"
+            ),
+        )
 
 
 def check_retained_disks(context: CheckContext) -> Iterator[Finding]:

@@ -39,7 +39,10 @@ def fix_for(error: Denied, context: CheckContext) -> str:
     if denial.advice:  # set only if no Allow would help, as with an explicit Deny or a permissions boundary
         return denial.advice
     if not context.is_daemon:
-        return "your own credentials lack this permission, but the daemon may have it"
+        return (
+            "your own credentials lack this permission, but the daemon's role might have it (run this check with that "
+            "role to find out)"
+        )
     return f"add to this host's role: `{statements_for(denial.action, context, denial.resource)}`"
 
 

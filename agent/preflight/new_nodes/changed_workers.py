@@ -261,8 +261,8 @@ def _advice(
     drift_warning = ", which replaces the NodePool's nodes" if causes_drift else ""
     return (
         f"to make new nodes match the workers, in your pools.yaml {'; '.join(edits)}; apply the file{drift_warning}: "
-        f"{APPLY_POOLS}; if the difference is intended, give NodePool {pool.name} this annotation instead, and no "
-        f"node is replaced: {names.WORKER_TRAITS}: '{format_traits_annotation(worker_traits)}'"
+        f"{APPLY_POOLS}; if the difference is intended, give NodePool {pool.name} this annotation instead, which "
+        f"replaces no node: {names.WORKER_TRAITS}: '{format_traits_annotation(worker_traits)}'"
     )
 
 

@@ -75,8 +75,9 @@ def _check_host_paths(context: CheckContext) -> Iterator[Finding]:
         return
     workloads = format_name_list(pod.workload for pod in pods)
     message = (
-        f"pods of {workloads} store data in a hostPath, but are not pinned to the node that has the data. On a "
-        "Joinery node they would start without their files, and block that node's removal forever"
+        f"pods of {workloads} store data in a hostPath, but are not pinned to the node that has the data. On a Joinery "
+        "node, these pods would start without their files, and Joinery would never remove that node, to protect what "
+        "they write there"
     )
     summary = (
         f"pods of {workloads} would lack their hostPath files on a new node, which is then never removed; set a "
@@ -124,7 +125,7 @@ def _node_selector_advice(context: CheckContext, pods: list[RunningPod]) -> str:
             hostname = hostname_by_node.get(data_node, data_node)
             hostnames_by_workload.setdefault(pod.workload, set()).add(hostname)
 
-    parts = [_HOST_PATH_ADVICE, "first make sure that the files are on that node"]
+    parts = [_HOST_PATH_ADVICE, "before you pin a workload, make sure that its files are on that node"]
     for workload, hostnames in sorted(hostnames_by_workload.items()):
         if len(hostnames) == 1:
             [hostname] = hostnames

@@ -55,7 +55,10 @@ def check_reservations(context: CheckContext) -> Iterator[Finding]:
     class_names = [name for name, kubelet in kubelet_by_class.items() if kubelet.lacks_reserve]
     if not class_names:
         return
-    message = f"{format_node_classes(class_names)} reserves no memory for the system, so a full node may hang"
+    message = (
+        f"{format_node_classes(class_names)} reserves no memory for the system, so a node may hang when pods use all "
+        "its memory"
+    )
     # With amiFamily Custom, the user's own script configures the kubelet.
     if custom_classes := [name for name in class_names if context.class_specs[name].family == "Custom"]:
         message += f". The userData of {', '.join(custom_classes)} must also pass the reservation to the kubelet"
@@ -89,7 +92,7 @@ def _compare_reservations_with_workers(
         return None
 
     message = (
-        f"your workers reserve {worker_cpu_milli}m of CPU and {worker_memory_mib}Mi of memory, but "
+        f"your workers reserve {worker_cpu_milli}m of CPU and {worker_memory_mib}Mi of memory for the system, but "
         f"{format_node_classes(class_names)} reserves less"
     )
     # ``worker_memory_mib`` includes the eviction threshold, which the kubelet adds again: for 1124Mi, advise 1024Mi.
@@ -128,12 +131,13 @@ def check_registries(context: CheckContext) -> Iterator[Finding]:
         if not unconfigured:
             continue
         message = (
-            f"pods pull from {unconfigured}, and {format_node_classes([name])} configures neither a private CA nor "
-            "plain HTTP for that registry"
+            f"pods pull from {unconfigured}, and {format_node_classes([name])} has no containerd configuration for "
+            "that registry, so pulls fail if the registry uses a private CA or plain HTTP"
         )
         fix = (
-            "if containerd on the workers has such a setting, write /etc/containerd/certs.d/REGISTRY/hosts.toml in "
-            "spec.userData; to see whether it is needed: `joinery try NODEPOOL --pull IMAGE`"
+            "if containerd on your workers is configured for that registry, also write "
+            "/etc/containerd/certs.d/REGISTRY/hosts.toml in spec.userData; to see whether it is needed: `joinery try "
+            "NODEPOOL --pull IMAGE`"
         )
         summary = FindingSummary(
             f"new nodes may be unable to pull from {unconfigured}", "`joinery try NODEPOOL --pull IMAGE`"
@@ -176,8 +180,9 @@ def check_security_groups(context: CheckContext) -> Iterator[Finding]:
         tagged_count = len(tagged_ids.intersection(group_ids))
         if tagged_count != 1:
             message = (
-                f"{tagged_count} of the {len(group_ids)} security groups of {format_node_classes([name])} have the "
-                f"tag {CLUSTER_TAG_PREFIX}NAME, so no Service gets a load balancer while such a node exists"
+                f"{tagged_count} of the {len(group_ids)} security groups of {format_node_classes([name])} have the tag "
+                f"{CLUSTER_TAG_PREFIX}NAME, but exactly one must, or no Service gets a load balancer while a node of "
+                "that EC2NodeClass exists"
             )
             yield Finding("security-groups", "warn", message, "put that tag on exactly one of these security groups")
 

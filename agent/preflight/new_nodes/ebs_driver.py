@@ -33,8 +33,8 @@ def check_ebs_driver(context: CheckContext) -> Iterator[Finding]:
         return
     node_names = format_name_list(worker.node for worker in broken_workers)
     message = (
-        f"the EBS CSI driver cannot start on {node_names}, so pods with volumes hang there: the driver cannot reach "
-        f"the metadata service, and the Node lacks {_REQUIRED_ON_NODE}"
+        f"the EBS CSI driver cannot start on {node_names}, so pods with EBS volumes cannot start there: the driver "
+        f"cannot reach the metadata service, and the Node lacks {_REQUIRED_ON_NODE}"
     )
     yield Finding(CHECK, "warn", message, format_node_patch_command(context, broken_workers))
 

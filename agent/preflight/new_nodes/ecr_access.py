@@ -52,7 +52,7 @@ def check_ecr(context: CheckContext) -> Iterator[Finding]:
     if custom_classes:
         classes = format_node_classes(custom_classes)
         message = f"{usage_prefix}Joinery cannot install the kubelet's ECR credential provider on nodes of {classes}"
-        fix = "make sure that their AMI has it; to test a pull: `joinery try NODEPOOL`"
+        fix = "make sure that the AMI includes ecr-credential-provider; to test a pull: `joinery try NODEPOOL`"
         yield Finding("ecr", "unknown", message, fix)
 
     roles = {role for name, role in context.node_roles.items() if name in specs}

@@ -67,7 +67,7 @@ def check_hop_limits(context: CheckContext) -> Iterator[Finding]:
         yield from problems
     elif checked_count:
         message = (
-            "only pods with hostNetwork can use an instance's role (EC2NodeClasses and fixed instances checked: "
+            "only pods with hostNetwork can use their node's IAM role (EC2NodeClasses and existing instances checked: "
             f"{checked_count})"
         )
         yield Finding("hop-limit", "ok", message)
@@ -81,7 +81,10 @@ def _class_exposure_warnings(context: CheckContext, pods_using_role: Sequence[Ru
         exposure = describe_class_imds_exposure(spec)
         if not exposure:
             continue
-        message = f"EC2NodeClass {name} has {exposure}: every pod can read the join token and act as its node"
+        message = (
+            f"EC2NodeClass {name} has {exposure}: every pod can use its node's IAM role, and so read the join token "
+            "and impersonate the node"
+        )
         fix = "set spec.metadataOptions to httpTokens: required and httpPutResponseHopLimit: 1"
         if dependent_pods := [pod for pod in pods_using_role if context.may_run_on(pod, name)]:
             fix = _credentials_first_advice(dependent_pods)
@@ -144,7 +147,8 @@ def _instance_advice(context: CheckContext, instance_ids: Sequence[str], pods_us
     if ebs_workers:
         patch_command = format_node_patch_command(context, ebs_workers)
         return (
-            f"do not restrict the metadata service until the EBS driver no longer needs that service: {patch_command}"
+            "do not restrict the metadata service yet, because the EBS driver needs it to identify the node; first "
+            f"add that information to the Node: {patch_command}"
         )
 
     node_by_instance = {node.instance: node.node for node in context.workers}
@@ -152,7 +156,10 @@ def _instance_advice(context: CheckContext, instance_ids: Sequence[str], pods_us
     has_unknown_node = None in node_names  # then any pod may be running there
     pods = (pod for pod in context.pods if has_unknown_node or pod.model.node_name in node_names)
     if workloads := _list_possible_aws_callers(pods):
-        return f"if no pod there needs the instance's IAM role (check {workloads}), require IMDSv2 with the hop limit 1"
+        return (
+            f"if no pod there needs the instance's IAM role (check {workloads}), require IMDSv2 with the hop limit 1 "
+            "in the instance's metadata options"
+        )
 
     options = ("--http-tokens", "required", "--http-put-response-hop-limit", "1")
     region = context.settings.region

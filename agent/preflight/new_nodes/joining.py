@@ -49,7 +49,10 @@ def check_kubeadm_config(context: CheckContext) -> Iterator[Finding]:
             missing.append(name)
     if missing:
         message = f"kube-system has no ConfigMap {' and no '.join(missing)}, which kubeadm join reads"
-        fix = "on a control-plane node: kubeadm init phase upload-config all, with kubeadm init's --config"
+        fix = (
+            "on a control-plane node, run kubeadm init phase upload-config all, with the same --config file that you "
+            "gave to kubeadm init"
+        )
         yield Finding("kubeadm", "fail", message, fix)
     else:
         yield Finding("kubeadm", "ok", f"{' and '.join(_KUBEADM_CONFIG_MAPS)} exist")
@@ -87,8 +90,8 @@ def _anonymous_access_denied_finding(context: CheckContext, error: Denied) -> Fi
         f"kube-public/cluster-info without credentials (HTTP {error.status})"
     )
     fix = (
-        "remove kubeadm join from userData, and Joinery joins the nodes without anonymous access; or allow "
-        "anonymous requests for that path in the API server's AuthenticationConfiguration"
+        "remove kubeadm join from userData, so that Joinery joins the nodes, which needs no anonymous access; or "
+        "allow anonymous requests for that ConfigMap's path in the API server's AuthenticationConfiguration"
     )
     return Finding("discovery", "fail", message, fix)
 
@@ -103,7 +106,10 @@ def check_endpoint(context: CheckContext) -> Iterator[Finding]:
     host, _, port = facts.endpoint.rpartition(":")
     host = host.strip("[]")  # an IPv6 address is in brackets
     if _is_loopback(host) and not _is_sandbox(context):
-        fix = "set apiServerEndpoint, or kubeadm's controlPlaneEndpoint, to an address that nodes can reach"
+        fix = (
+            "set apiServerEndpoint in Joinery's settings, or kubeadm's controlPlaneEndpoint, to an address that nodes "
+            "can reach"
+        )
         yield Finding("endpoint", "fail", f"nodes would join at {facts.endpoint}, which is a loopback address", fix)
         return
     if facts.endpoint_address:  # set only if the endpoint's name is in this host's /etc/hosts
@@ -114,10 +120,16 @@ def check_endpoint(context: CheckContext) -> Iterator[Finding]:
         with socket.create_connection((host, int(port)), _CONNECT_TIMEOUT_SECONDS) as connection:
             tls_context.wrap_socket(connection, server_hostname=host).close()
     except ssl.SSLCertVerificationError as error:  # a subclass of ``OSError``, so it must come first
-        fix = "add the name to the API server's certificate (kubeadm: apiServer.certSANs), or set apiServerEndpoint"
+        fix = (
+            "add that host name to the API server's certificate (kubeadm: apiServer.certSANs), or set "
+            "apiServerEndpoint in Joinery's settings to a name that the certificate has"
+        )
         yield Finding("endpoint", "fail", f"{facts.endpoint}: {error.verify_message}", fix)
     except OSError as error:
-        fix = "allow traffic to that port from the nodes' security group, or set apiServerEndpoint"
+        fix = (
+            "allow traffic to that port from the nodes' security group, or set apiServerEndpoint in Joinery's "
+            "settings to an address that nodes can reach"
+        )
         yield Finding("endpoint", "fail", f"{facts.endpoint} cannot be reached from this host: {error}", fix)
     else:
         yield Finding(
@@ -134,10 +146,16 @@ def _hosts_file_findings(context: CheckContext) -> Iterator[Finding]:
     local_entry = f"this host has {facts.host} in /etc/hosts, as {facts.endpoint_address}"
     class_names = [name for name, spec in context.class_specs.items() if spec.family in {"Bottlerocket", "Custom"}]
     if not facts.hosts_line:  # empty if the address is of no use on other hosts, such as a loopback address
-        fix = "unless DNS resolves the name, map the name to this host's private address in /etc/hosts"
+        fix = (
+            "if new nodes cannot resolve that name through DNS, change this /etc/hosts entry to this host's private "
+            "address"
+        )
         yield Finding("endpoint", "warn", f"{local_entry}, which new nodes cannot use", fix)
     elif class_names:
-        fix = f"unless DNS resolves the name, make the EC2NodeClass's userData add this hosts entry: {facts.hosts_line}"
+        fix = (
+            "if new nodes cannot resolve that name through DNS, make the EC2NodeClass's userData add this hosts "
+            f"entry: {facts.hosts_line}"
+        )
         yield Finding("endpoint", "warn", f"{local_entry}, and nodes of {format_node_classes(class_names)} do not", fix)
 
 
@@ -190,7 +208,10 @@ def check_published_token(context: CheckContext) -> Iterator[Finding]:
     )
     if published_token.is_rotation_due(state):
         statements = statements_for("ssm:PutParameter", context)
-        fix = f"start the daemon, or run: `joinery token rotate`; if that is denied: `{statements}`"
+        fix = (
+            "start the daemon, or run: `joinery token rotate`; if AWS denies that command, add to this host's role: "
+            f"`{statements}`"
+        )
         yield Finding("token", "warn", f"{message}; it should have been rotated by now", fix)
     else:
         yield Finding("token", "ok", message)

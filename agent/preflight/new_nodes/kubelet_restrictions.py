@@ -49,7 +49,10 @@ def check_node_restriction(context: CheckContext) -> Iterator[Finding]:
         try:
             flags_by_source = {"kubeadm-config": _flags_in_kubeadm_config(context)}
         except msgspec.MsgspecError as error:
-            message = f"no API server runs as a pod, and kubeadm-config cannot be read: {error}"
+            message = (
+                "could not check the API server's restrictions on kubelets, because no API server runs as a pod, and "
+                f"ConfigMap kubeadm-config cannot be read: {error}"
+            )
             yield Finding("kubelets", "unknown", message)
             return
 
@@ -62,20 +65,27 @@ def _check_api_server_flags(source: str, flags: Mapping[str, str], minor_version
     """Return the finding for one API server. ``source`` says where its flags were read."""
     check = "kubelets"
     if "NodeRestriction" not in flags.get("enable-admission-plugins", "").split(","):
-        message = f"according to {source}, NodeRestriction is off: any kubelet can change every Node and pod"
+        message = (
+            f"according to {source}, the admission plugin NodeRestriction is off, so any kubelet can change every Node "
+            "and pod"
+        )
         return Finding(check, "warn", message, "add NodeRestriction to the API server's --enable-admission-plugins")
     if "authorization-config" in flags:
         message = f"according to {source}, NodeRestriction is on, and a file lists the authorizers"
         return Finding(check, "unknown", message, f"make sure that {flags['authorization-config']} lists the type Node")
     authorizers = flags.get("authorization-mode", "AlwaysAllow").split(",")  # the API server's own default
     if "Node" not in authorizers or "AlwaysAllow" in authorizers:
-        message = f"according to {source}, the Node authorizer does not limit what kubelets read"
+        message = (
+            f"according to {source}, the Node authorizer is off or overridden by AlwaysAllow, so it does not limit "
+            "which Secrets and other objects a kubelet can read"
+        )
         return Finding(check, "warn", message, "start the API server with --authorization-mode=Node,RBAC")
 
     message = f"according to {source}, NodeRestriction and the Node authorizer are on"
     if minor_version < _FIRST_MINOR_WITH_RESTRICTED_LISTS:
         message += (
-            f"; but below Kubernetes 1.{_FIRST_MINOR_WITH_RESTRICTED_LISTS}, any kubelet may list all pods and Nodes"
+            f"; but below Kubernetes 1.{_FIRST_MINOR_WITH_RESTRICTED_LISTS}, any kubelet is still allowed to list all "
+            "pods and Nodes"
         )
     return Finding(check, "ok", message)
 

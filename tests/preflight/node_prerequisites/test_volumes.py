@@ -69,7 +69,7 @@ def test_a_hop_limit_of_1_is_advised_only_once_the_driver_can_do_without_the_met
 
         add_secret(cluster, {"key_id": "YQ==", "access_key": "Yg=="})
         assert warnings(cluster, "pod-role") == warnings(cluster, "ebs-driver") == []
-        assert advice().startswith("do not restrict the metadata service until the EBS driver")
+        assert advice().startswith("do not restrict the metadata service yet, because the EBS driver")
 
         run(cluster, advice())
         assert "the hop limit 1" in advice()
