@@ -64,7 +64,14 @@ def check_taints(context: CheckContext) -> Iterator[Finding]:
         fix = advise_editing_manifest("NodePool", record.pool)
         yield Finding("taints", "warn", f"{record.pool}: {record.reason}", fix)
     if not current_records:
-        yield Finding("taints", "ok", "no taint that is missing from a NodePool has repeatedly kept pods off new nodes")
+        yield Finding(
+            "taints",
+            "ok",
+            (
+                "Joinery has no current record of new nodes repeatedly getting a taint that their NodePool does not "
+                "declare"
+            ),
+        )
 
 
 def check_daemonset_tolerations(context: CheckContext) -> Iterator[Finding]:
@@ -98,7 +105,10 @@ def check_default_spread(context: CheckContext) -> Iterator[Finding]:
             "kube-scheduler has a configuration file, and Joinery does not know which default "
             "topologySpreadConstraints that file sets"
         )
-        fix = f"set {SPREAD_SETTING_NAME}, or let the daemon read them: `systemctl restart joinery`"
+        fix = (
+            f"copy the file's default constraints into the setting {SPREAD_SETTING_NAME}, or restart the daemon so "
+            "that it reads the file: `systemctl restart joinery`"
+        )
         yield Finding("scheduler", "warn", message, fix)
     else:
         yield Finding("scheduler", "ok", "no pod of kube-scheduler names a configuration file")
@@ -128,7 +138,7 @@ def check_requests(context: CheckContext) -> Iterator[Finding]:
     if not pod_keys:
         return
     message = f"{describe_missing_requests(pod_keys)}, so their nodes may be far too small"
-    fix = "give them resources.requests.memory; to see how much: `kubectl top pods -A`"
+    fix = "set resources.requests.memory on their containers; to see their current usage: `kubectl top pods -A`"
     key_set = set(pod_keys)
     workloads = format_name_list(pod.workload for pod in context.pods if pod.model.key in key_set)
     summary = FindingSummary(f"without memory requests, {workloads} may get nodes that are far too small")
@@ -151,7 +161,10 @@ def check_labels_meant_as_annotations(context: CheckContext) -> Iterator[Finding
             has_warned = True
             first_name = _qualified_name(unprotected[0])
             more = f" and of {len(unprotected) - 1} more" if len(unprotected) > 1 else ""
-            message = f"the label {key} of {kind} {first_name}{more} does not prevent eviction or removal"
+            message = (
+                f"the label {key} of {kind} {first_name}{more} does not prevent eviction or removal, because it only "
+                "works as an annotation"
+            )
             yield Finding("marks", "warn", message, f'use the annotation {names.DO_NOT_DISRUPT}: "true"')
     if not has_warned:
         yield Finding(

@@ -33,12 +33,17 @@ def check_zone_labels(context: CheckContext) -> Iterator[Finding]:
         unlabeled_nodes = sorted(node["name"] for node in fixed_nodes if label not in (node.get("labels") or {}))
         if not unlabeled_nodes:
             yield Finding(
-                CHECK, "ok", f"every node that Joinery did not launch has the label {label}, by which pods spread"
+                CHECK,
+                "ok",
+                (
+                    f"every node that Joinery did not launch has the label {label}, which pods use in "
+                    "topologySpreadConstraints"
+                ),
             )
             continue
         example_pod = min(pod.model.key for pod in context.pods if _spreads_by(pod.model, label))
         message = (
-            f"pod {example_pod} spreads by the label {label}, which is missing on "
+            f"pod {example_pod} has topologySpreadConstraints on the label {label}, which is missing on "
             f"{format_name_list(unlabeled_nodes)}; such pods avoid those nodes, so Joinery may launch additional nodes"
         )
         yield Finding(CHECK, "warn", message, _labeling_advice(context, unlabeled_nodes))

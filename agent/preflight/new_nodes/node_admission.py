@@ -37,8 +37,8 @@ def check_admission(context: CheckContext) -> Iterator[Finding]:
         )
     elif mode == "verified":
         message = (
-            "a stolen join token can be used to pose as an instance that is still booting; admission: attested "
-            "prevents that"
+            "a stolen join token can be used to pose as an instance that is still booting; to prevent that, set "
+            "admission: attested, which verifies each instance through AWS STS"
         )
         yield Finding(CHECK, "ok", message)
     else:
@@ -71,7 +71,10 @@ def _coverage_finding(without_proof: list[str], *, attested_only: bool) -> Findi
     if not without_proof:
         if attested_only:
             return Finding(CHECK, "ok", "only instances that prove their identity can join")
-        message = "all instances prove their identity; set attestedOnly: true to require that"
+        message = (
+            "all instances prove their identity through AWS STS when they join; to reject any instance that does "
+            "not, set attestedOnly: true"
+        )
         return Finding(CHECK, "ok", message)
 
     exceptions = ", ".join(without_proof[:_MAX_NAMES_SHOWN])
@@ -89,7 +92,7 @@ def _check_sts_endpoint(context: CheckContext, verifier: CallerVerifier) -> Iter
     if configured_url not in {verifier.url.rstrip("/"), "https://sts.amazonaws.com"}:
         message = (
             f"Joinery verifies instances' identity at {verifier.host}, not at the configured STS endpoint "
-            f"{configured_url}, because instances sign their proofs for the former"
+            f"{configured_url}, because instances sign their identity requests for the standard regional endpoint"
         )
         fix = "if you must use only FIPS or dual-stack endpoints, set admission: verified"
         yield Finding(CHECK, "warn", message, fix)

@@ -23,7 +23,7 @@ def check_workers(context: CheckContext) -> Iterator[Finding]:
     # ``context.workers`` has only those fixed nodes whose instance was found in EC2.
     if fixed_node_count and not context.workers:
         message = (
-            f"EC2 shows no instance for the cluster's {pluralize(fixed_node_count, 'node')}, so Joinery cannot "
+            f"Joinery found no EC2 instance for the cluster's {pluralize(fixed_node_count, 'node')}, so it cannot "
             "compare EC2NodeClasses with your existing instances"
         )
         yield Finding(
@@ -42,7 +42,10 @@ def _check_ssh_keys(context: CheckContext) -> Iterator[Finding]:
     classes_without_key = [name for name, spec in context.class_specs.items() if not spec.key_name]
     if classes_without_key:
         classes = format_node_classes(classes_without_key)
-        message = f"your workers have the SSH key pair {format_name_list(key_names)}, and {classes} has none"
+        message = (
+            f"your workers have the SSH key pair {format_name_list(key_names)}, but nodes of {classes} are launched "
+            "without a key pair"
+        )
         most_common_key = max(key_names, key=key_names.count)
         yield Finding("ssh-key", "warn", message, f"to log in to its nodes, set spec.keyName: {most_common_key}")
 
@@ -67,8 +70,9 @@ def check_other_approver(context: CheckContext) -> Iterator[Finding]:
     approvers = [pod.workload for pod in context.pods if _is_approver_that_denies(pod)]
     if class_names and approvers:
         message = (
-            f"{format_name_list(approvers)} denies the kubelet serving certificate of a node whose name it does not "
-            f"expect or cannot resolve; kubectl logs and exec then fail on nodes of {format_node_classes(class_names)}"
+            f"{format_name_list(approvers)} denies the kubelet serving certificate of any node with an unexpected or "
+            f"unresolvable name; if that happens to nodes of {format_node_classes(class_names)}, kubectl logs and "
+            "exec fail for their pods"
         )
         yield Finding(
             "approver",

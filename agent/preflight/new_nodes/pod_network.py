@@ -79,15 +79,19 @@ def check_source_dest_check(context: CheckContext) -> Iterator[Finding]:
         yield _dropped_packets_warning(context, routing.description, classes_with_check)
     elif classes_with_check and workers_without_check:
         message = (
-            f"the source/destination check is off on {format_name_list(workers_without_check)}, "
-            f"and on for {format_node_classes(classes_with_check)}"
+            f"the source/destination check is off on {format_name_list(workers_without_check)}, but on for "
+            f"{format_node_classes(classes_with_check)}"
         )
         if routing is _OtherRouting.UNKNOWN:
             # The workers' setting is the only hint that the pod network may need the check off.
             fix = "if the pod network has no tunnel, set spec.sourceDestCheck: false"
             yield Finding(_SOURCE_CHECK, "warn", message, fix)
         else:
-            yield Finding(_SOURCE_CHECK, "ok", f"{message}; the pod network works with it on")
+            yield Finding(
+                _SOURCE_CHECK,
+                "ok",
+                f"{message}; no change is needed, because the pod network works with the check on",
+            )
 
     if classes_without_check := [name for name in context.class_specs if name not in classes_with_check]:
         yield _check_permission_to_turn_off(context, classes_without_check)
@@ -102,8 +106,8 @@ def _dropped_packets_warning(context: CheckContext, direct_routing: str, class_n
     else:
         comparison = "its default"
     message = (
-        f"{direct_routing} sends pods' packets without a tunnel, and EC2 drops them: "
-        f"the source/destination check is on for {format_node_classes(class_names)}, {comparison}"
+        f"{direct_routing} sends pods' packets without a tunnel, and EC2 drops those packets because the "
+        f"source/destination check is on for {format_node_classes(class_names)}, {comparison}"
     )
 
     fix = "set spec.sourceDestCheck: false"
@@ -122,7 +126,9 @@ def _check_permission_to_turn_off(context: CheckContext, class_names: list[str])
     instance_id = iam_simulation.ANY_INSTANCE
     instance_arn = f"arn:{context.partition}:ec2:{context.settings.region}:{context.account}:instance/{instance_id}"
     classes = format_node_classes(class_names)
-    consequence = f"nodes of {classes} accept no pods until the daemon has turned their source/destination check off"
+    consequence = (
+        f"nodes of {classes} accept no pods until the Joinery daemon has turned their EC2 source/destination check off"
+    )
     try:
         role = iam_simulation.caller_role_arn(context)
         is_allowed = iam_simulation.is_allowed(context, role, _MODIFY_INSTANCE, instance_arn, condition_values)
@@ -130,7 +136,11 @@ def _check_permission_to_turn_off(context: CheckContext, class_names: list[str])
         message = f"{consequence}; the daemon's permission to do so could not be checked: {error}"
         return CallerFinding(_SOURCE_CHECK, "unknown", message, "`joinery try NODEPOOL`")
     if is_allowed:
-        return CallerFinding(_SOURCE_CHECK, "ok", f"the daemon may turn the source/destination check off for {classes}")
+        return CallerFinding(
+            _SOURCE_CHECK,
+            "ok",
+            f"the daemon has the IAM permission to turn the source/destination check off for {classes}",
+        )
     fix = f"add to this host's role: `{statements_for(_MODIFY_INSTANCE, context)}`"
     return CallerFinding(_SOURCE_CHECK, "fail", f"{consequence}, and {_MODIFY_INSTANCE} is not allowed", fix)
 
@@ -239,8 +249,8 @@ def check_vpc_addresses(context: CheckContext) -> Iterator[Finding]:
     class_names = [name for name, spec in context.class_specs.items() if _has_unprepared_image(spec)]
     if class_names:
         message = (
-            f"the base images of {format_node_classes(class_names)} are not prepared for {network}: their pods can "
-            "lose connectivity on nodes that are Ready"
+            f"the stock AMIs of {format_node_classes(class_names)} are not prepared for {network}, so pods can lose "
+            "network connectivity even though their node is Ready"
         )
         fix = (
             "select an AMI of your own that is prepared for this pod network; see docs/nodes/your-cluster.md, Pods "
@@ -268,8 +278,8 @@ def check_pod_addresses(context: CheckContext) -> Iterator[Finding]:
     if class_names:
         max_pods = context.facts.kubelet.get("maxPods") or DEFAULT_MAX_PODS
         message = (
-            f"nodes of {format_node_classes(class_names)} accept {max_pods} pods, but the Amazon VPC CNI has "
-            "addresses for fewer on small instance types, such as 17 on a t3.medium"
+            f"nodes of {format_node_classes(class_names)} accept {max_pods} pods, but the Amazon VPC CNI has IP "
+            "addresses for fewer pods on small instance types, such as 17 on a t3.medium"
         )
         yield Finding("pod-addresses", "warn", message, f'set spec.kubelet.maxPods: "{_MAX_PODS_EXPRESSION}"')
 
@@ -301,6 +311,12 @@ def check_local_api_address(context: CheckContext) -> Iterator[Finding]:
         yield Finding(check, "ok", f"{expectation}, which nodes of {classes} forward to {facts.endpoint}")
     if not_forwarded:
         classes = format_node_classes(not_forwarded)
-        message = f"{expectation}, where nothing listens on nodes of {classes}, so no Service works there"
-        fix = f"use an amiFamily such as Ubuntu, or write {facts.endpoint} into the ConfigMap kube-proxy"
+        message = (
+            f"{expectation}, but nothing listens at that address on nodes of {classes}, so no Service works on those "
+            "nodes"
+        )
+        fix = (
+            "use an amiFamily such as Ubuntu, or set the API server address in the ConfigMap kube-proxy to "
+            f"{facts.endpoint}"
+        )
         yield Finding(check, "warn", message, fix)

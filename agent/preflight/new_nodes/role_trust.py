@@ -41,8 +41,9 @@ def check_trust_policies(context: CheckContext) -> Iterator[Finding]:
                 yield Finding(check, "unknown", f"IAM does not show the trust policy of role {role['RoleName']}")
             elif principals := other_principals(policy):
                 message = (
-                    f"role {role['RoleName']} can also be assumed by {', '.join(principals)}, who can then read the "
-                    "join token and join as any instance that has this role and no Node yet"
+                    f"role {role['RoleName']} can also be assumed by {', '.join(principals)}; whoever assumes the "
+                    "role can read the join token, and pose as any instance with this role that has not joined the "
+                    "cluster yet"
                 )
                 yield Finding(check, "warn", message, "restrict its trust policy to the service ec2.amazonaws.com")
             else:

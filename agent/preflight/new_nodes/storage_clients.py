@@ -101,7 +101,10 @@ def _installation_advice(client: _StorageClient, spec: EC2NodeClassSpec, *, is_f
     if family.package_manager != "none":
         commands.append(f"{_INSTALL_COMMANDS[family.package_manager]} {client.packages[family.package_manager]}")
     elif not is_flatcar:  # Flatcar has no package manager either, but includes both clients
-        return "keep the pods with such volumes off these nodes, or use an amiFamily such as Ubuntu"
+        return (
+            "keep the pods with such volumes off these nodes, or use an amiFamily such as Ubuntu, on which you can "
+            "install the client"
+        )
 
     advice = "add to a script in spec.userData"
     if client.service:

@@ -103,7 +103,7 @@ def describe_missing_prices(report: CostReport) -> str:
         return ""
     return (
         f"The price of {pluralize(unpriced, 'worker')} is not known. Joinery needs AWS credentials that can read EC2, "
-        f"or the label {names.INSTANCE_TYPE}."
+        f"or the label {names.INSTANCE_TYPE} on each Node."
     )
 
 

@@ -37,7 +37,10 @@ def _monthly(nano_usd: int) -> str:
 def describe_counted_commitments(account: AccountCommitments) -> str:
     """Return a sentence that says which commitments the savings take into account, and which they do not."""
     if account.unread:
-        return f"If commitments already cover these instances, you save less or even pay more: {account.unread}."
+        return (
+            "If Reserved Instances or Savings Plans cover these instances, you save less or even pay more: "
+            f"{account.unread}."
+        )
     if account.commitments:
         return "Savings reflect this account's Reserved Instances and Savings Plans, not those of other accounts."
     return "This account has no Reserved Instances or Savings Plans here. Joinery cannot see those of other accounts."

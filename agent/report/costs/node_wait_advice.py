@@ -45,4 +45,9 @@ def baking_proposal(snapshot: Snapshot, fleet: StatusDocument) -> list[str]:
 
     waited = f"{pluralize(fleet.waits.waited, 'pod')} waited {format_duration(fleet.waits.total_seconds)}"
     how = "set bakeImages: true, as docs/nodes/images.md describes"
-    return [f"In the last day, {waited} for nodes. Baked images shorten such waits, for a few cents a month: {how}."]
+    return [
+        (
+            f"In the last day, {waited} for nodes. Baked images (AMIs with the packages preinstalled) shorten such "
+            f"waits, for a few cents a month: {how}."
+        )
+    ]

@@ -92,7 +92,7 @@ def full_workers_note(report: CostReport, step: SavingStep) -> Iterator[str]:
     elif reason := facts.measured.why_untainted:
         is_saving_reduced = step.has_declared_needs or step.removal.kept_for(KeepCause.MEMORY_OR_SPREAD)
         if is_saving_reduced and find_underestimated_pods(report.snapshot, facts.measured):
-            yield f"Only memory requests can keep pods off full workers, because {reason}."
+            yield f"Only memory requests can keep pods off workers that are low on memory, because {reason}."
 
 
 def describe_remaining_workers(report: CostReport, step: SavingStep) -> str:

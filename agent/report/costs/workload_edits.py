@@ -52,12 +52,13 @@ REPORT_FAILURES: Final = '[ -z "$failed" ] || { echo "These edits have failed:$f
 """The script's last line. It makes the script fail if any edit has failed."""
 _RESTART_WARNING: Final = (
     "An edit replaces a workload's pod, which loses its in-memory state and local files. Copy each edit into your "
-    "manifests: if you later apply a readiness probe of another type, Kubernetes rejects it unless the same change "
-    "removes the TCP probe."
+    "manifests. If you later switch to another type of readiness probe, such as httpGet, remove tcpSocket in the "
+    "same change, because Kubernetes rejects a probe that has both."
 )
 _HAND_OVER_OFF_WARNING: Final = (
-    "The setting handOver is off, so these edits save nothing yet. From Kubernetes 1.30 on, set handOver: true, "
-    "run joinery install and restart the daemon."
+    "The setting handOver is off, so these edits save nothing yet: Joinery does not start a replacement pod before "
+    "it evicts a single replica. From Kubernetes 1.30 on, set handOver: true, run joinery install and restart the "
+    "daemon."
 )
 _PROBES_INTRODUCTION: Final = (
     "These Deployments have no readiness probe, so each blocks consolidation of its node. With a probe, "
@@ -65,9 +66,9 @@ _PROBES_INTRODUCTION: Final = (
     "probe by hand, make sure that the pod listens on its port."
 )
 _OPT_INS_INTRODUCTION: Final = (
-    "These Deployments block consolidation because their pods are more than a day old. The annotation lets "
-    "consolidation replace the pods at any age. DELETE THE LINES OF ANY DEPLOYMENT THAT KEEPS DATA in memory or in "
-    "local files: Joinery cannot detect that data."
+    "These Deployments block consolidation because their pods are more than a day old. The annotation that is added "
+    "below lets consolidation replace the pods at any age. DELETE THE LINES OF ANY DEPLOYMENT THAT KEEPS DATA in "
+    "memory or in local files: Joinery cannot detect that data."
 )
 
 
@@ -171,12 +172,15 @@ def _probe_lines(
     # Take the containers from the template, because the pod may have injected ones, which a patch must not name.
     containers = _field(deployment, "spec.template.spec.containers")
     if any(container.get("readinessProbe") for container in containers):
-        return _comment(f"{workload.key} already has a probe in its template, but it is not rolled out yet.")
+        return _comment(
+            f"Skipped {workload.key}: its pod template already has a readinessProbe, which is not rolled out yet."
+        )
     if not pod.lacks_probe:
         # The pod has a probe, but only in an injected sidecar. A service mesh's proxy may accept connections on every
         # port, so a TCP probe would prove nothing: https://github.com/linkerd/linkerd2/issues/7777
         return _comment(
-            f"{workload.key} needs a custom HTTP probe: a TCP probe might test the sidecar instead of the app."
+            f"Skipped {workload.key}: a TCP probe might test the injected sidecar instead of the app. Add an HTTP "
+            "readinessProbe yourself."
         )
 
     service_ports: list[Manifest] = []
@@ -185,7 +189,10 @@ def _probe_lines(
         service_ports += _field(service_manifest, "spec.ports")
     listener = next(_listeners(containers, service_ports), None)
     if listener is None:
-        return _comment(f"{workload.key} needs a custom probe: no Service names a TCP port on which it serves.")
+        return _comment(
+            f"Skipped {workload.key}: Joinery cannot tell which port to probe, because no Service targets a TCP port "
+            "that it can match to a container. Add a readinessProbe yourself."
+        )
 
     container_name, port = listener
     edit = _Edit(
@@ -201,7 +208,10 @@ def _opt_in_lines(cluster: ClusterState, assessment: WorkloadAssessment, deploym
     """Return the command that annotates a workload, or a comment that says why there is none."""
     old_value = _field(deployment, "spec.template.metadata.annotations").get(names.HAND_OVER)
     if old_value == "true":
-        return _comment(f"{assessment.workload.key} already has the annotation, but it is not rolled out yet.")
+        return _comment(
+            f"Skipped {assessment.workload.key}: its pod template already has the annotation {names.HAND_OVER}, which "
+            "is not rolled out yet."
+        )
     edit = _Edit(
         patch={"metadata": {"annotations": {names.HAND_OVER: "true"}}},
         undo_patch={"metadata": {"annotations": {names.HAND_OVER: old_value}}},

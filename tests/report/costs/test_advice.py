@@ -86,7 +86,7 @@ def test_moving_pods_into_a_nodepool_with_closing_hours_is_listed_as_a_drawback(
     team.pools["workers"] = replace(team.pools["workers"], closed=(ClosedWindow("0 0 29 2 *", 3600),))
 
     [clause] = team.report(price=4 * MEDIUM).advice.first.removal.drawbacks
-    assert clause.startswith("pods run in NodePool workers, and may be down during its scheduled shutdown")
+    assert clause.startswith("pods run in NodePool workers, and may be down during that NodePool's scheduled shutdown")
 
 
 def test_no_step_evicts_a_pod_with_empty_dir_data_from_a_joinery_node():
@@ -471,9 +471,9 @@ def test_suspected_data_is_also_shown_for_the_worker_that_remains_for_other_pods
     text = " ".join(screen_of(report))
 
     needed, spare = re.findall(
-        r"On \w(, which may be removable if you keep a worker listed above)?:.*?-n shop (\w+) ", text
+        r"On \w( \(may be removable instead of a worker listed above\))?:.*?-n shop (\w+) ", text
     )
-    assert (needed[0], spare[0]) == ("", ", which may be removable if you keep a worker listed above")
+    assert (needed[0], spare[0]) == ("", " (may be removable instead of a worker listed above)")
     assert {needed[1], spare[1]} == {"cart", "sessions"}
     assert list(advice_json.document(report)["heldBackByData"]["workloads"]) == [f"Deployment shop/{needed[1]}"]
 

@@ -56,7 +56,7 @@ def test_last_day_cost_curve_omits_the_time_without_prices():
 
 
 def test_a_past_period_says_for_how_long_it_lacks_prices():
-    assert "For 10m of this time, nodes with an unknown price" in cost_text.format_past_cost(
+    assert "For 10m of this time, some nodes had no known price" in cost_text.format_past_cost(
         sum_period_costs([entry(20, 0, 18), entry(10, 6)], None, NOW)
     )
     assert "$" not in cost_text.format_past_cost(sum_period_costs([entry(10, 0, 18)], None, NOW))

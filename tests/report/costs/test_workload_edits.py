@@ -61,7 +61,9 @@ def test_probe_uses_the_port_that_clients_connect_to(snapshot, ports, container,
 
 @pytest.mark.parametrize("ports", [[], [{"port": 53, "protocol": "UDP"}], [{"port": 80, "targetPort": "injected"}]])
 def test_no_port_is_guessed(snapshot, ports):
-    assert printed(snapshot, ports)[-1].startswith("# default/web needs a custom probe")
+    lines = printed(snapshot, ports)
+    assert "Skipped default/web: Joinery cannot tell which port to probe" in comments(lines)
+    assert not patches(lines)
 
 
 def test_operator_owned_deployment_and_newly_added_probe_are_not_edited(snapshot):
@@ -106,7 +108,9 @@ def test_no_rollout_is_started_that_stops_the_only_pod_first(snapshot, allowed, 
 def test_a_server_behind_an_injected_proxy_gets_no_tcp_probe(snapshot):
     [web] = find_needed_edits(snapshot, ()).probe
     meshed = replace(web, pods=(replace(web.pods[0], lacks_probe=False),))
-    assert "needs a custom HTTP probe" in printed(snapshot, [{"port": 80}], needs=NeededEdits([meshed], []))[-1]
+    lines = printed(snapshot, [{"port": 80}], needs=NeededEdits([meshed], []))
+    assert "Add an HTTP readinessProbe yourself" in comments(lines)
+    assert not patches(lines)
 
 
 def test_script_says_when_hand_over_is_off(snapshot):
