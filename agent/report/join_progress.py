@@ -37,7 +37,7 @@ MAX_CONSOLE_LINES: Final = 40
 PHASE_DESCRIPTIONS: Final = {
     "begin": "Joinery's script has started",
     "facts": "it is reading the join configuration from Parameter Store",
-    "identity": "it is asking the metadata service for its identity",
+    "identity": "it is reading its identity from the EC2 instance metadata service",
     "reset": "an earlier join is being undone",
     "system": "swap, kernel modules and sysctls are being set",
     "ecr": "the credential provider for ECR is being downloaded",
@@ -49,7 +49,7 @@ PHASE_DESCRIPTIONS: Final = {
     "clean": "its identity and logs are being removed",
     "baked": "it is prepared, and is powering off",
     "certificate": (
-        "it reads the bootstrap token, requests a kubelet client certificate, and waits for Joinery's approval"
+        "it is using the bootstrap token to request a kubelet client certificate, which Joinery has to approve"
     ),
     "token": "it is reading the bootstrap token from Parameter Store",
     "user-script": "the script in spec.userData of the EC2NodeClass is running",
@@ -97,7 +97,10 @@ def parse_console_output(output: str) -> JoinProgress:
             return _progress_at_phase(lines, index, phase_match, shut_down=shut_down)
 
     state = "shut down before the script ran" if shut_down else "is still booting"
-    summary = f"Joinery's script has not printed anything; the instance {state}, or its userData is not Joinery's"
+    summary = (
+        f"Joinery's script has not printed anything to the console; either the instance {state}, or its userData does "
+        "not contain that script"
+    )
     return JoinProgress(summary, lines=tuple(lines[-MAX_CONSOLE_LINES:]), shut_down=shut_down)
 
 

@@ -66,8 +66,8 @@ def render(
     if unknown:
         what = "what else" if lines else "what"
         lines.append(
-            f"Cannot tell {what} the edits change: their {' and '.join(unknown)} were not looked up. Every node that "
-            "no longer matches the edited manifests will be replaced."
+            f"Cannot tell {what} the edits change: the {' and '.join(unknown)} that the edited manifests select were "
+            "not looked up in EC2. Every node that no longer matches the edited manifests will be replaced."
         )
     return "\n".join(lines) + "\n"
 
@@ -151,7 +151,8 @@ def _summary(before: Forecast, after: Forecast, difference: ForecastDifference) 
     when = "in the end" if after.has_settled else "when the forecast stopped (still changing)"
     price_change = format_hourly_price(price_with - price_without, sign=True)
     return (
-        f"The edits launch {pluralize(launch_count, 'node')} and disrupt {disruption_count}. "
-        f"Evicted pods: {len(after.evicted_pods)} with the edits, {len(before.evicted_pods)} without. {problems}"
-        f"{format_hourly_price(price_with)} {when}, {format_hourly_price(price_without)} without them ({price_change})."
+        f"The edits launch {pluralize(launch_count, 'node')} and disrupt {disruption_count}. Evicted pods: "
+        f"{len(after.evicted_pods)} with the edits, {len(before.evicted_pods)} without. {problems}Cost: "
+        f"{format_hourly_price(price_with)} {when}, {format_hourly_price(price_without)} without the edits "
+        f"({price_change})."
     )

@@ -96,7 +96,7 @@ def _why_not_launchable(
     ``type_label_keys`` has every label key that any instance type has.
     """
     if instance_type.allocatable.has_negative_amount:
-        return "the kubelet would reserve more than the instance type has"
+        return "the kubelet's reserved resources would exceed this instance type's capacity"
 
     offerings = _reachable_offerings(instance_type, node_class)
     if node_class is not None:

@@ -14,7 +14,9 @@ from agent.report.formatting.json_output import Json
 from agent.report.plans.workloads_summary import Section, format_advice_lines, format_reasons, named_rows
 
 _HEADINGS: Final = ("USES", "REQUESTS", "SHOULD REQUEST")
-_EXPLANATION: Final = "kube-scheduler places pods by their requests, so these can overfill a node and be evicted"
+_EXPLANATION: Final = (
+    "kube-scheduler places pods by their requests, so these pods can exhaust a node's memory and be evicted"
+)
 _ADVICE: Final = (
     "raise resources.requests.memory until a pod's containers together request the amount under SHOULD REQUEST"
 )

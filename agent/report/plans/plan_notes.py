@@ -40,12 +40,15 @@ def bundled_price_notes(shipped: BundledInstanceTypes, pools: Iterable[NodePool]
     accuracy = "exact for on-demand" if table.exact else "not exact"
     yield (
         f"using the instance types and prices that come with Joinery ({table.source}; {table.date}; {accuracy}), with "
-        "spot priced as on-demand, which is the most that spot can cost; to use others: --catalog"
+        "spot priced as on-demand, which is the most that spot can cost; to use other types and prices, pass --catalog"
     )
     if shipped.assumed:
         yield f"no zones are specified, so {', '.join(shipped.zones)} are assumed"
     elif not all(_names_zones(pool) for pool in pools):
-        yield f"NodePools that specify no zones use the zones specified elsewhere: {', '.join(shipped.zones)}"
+        yield (
+            "NodePools that specify no zones are assumed to use the zones that the rest of the input specifies: "
+            f"{', '.join(shipped.zones)}"
+        )
 
 
 def _names_zones(pool: NodePool) -> bool:
@@ -61,7 +64,10 @@ def notes(snapshot: Snapshot, plan: Plan, daemon_limits: DecisionSettings) -> It
     if is_joinery_paused(snapshot):
         yield "Joinery is paused: none of this happens until you run joinery resume"
     for bug in plan.internal_errors:
-        yield f"{bug.part}: {bug.message}, which is a bug in Joinery; this part is left out of the plan"
+        yield (
+            f"{bug.part}: {bug.message}, which is a bug in Joinery; the plan is incomplete, because it omits the step "
+            "that failed"
+        )
     yield from _object_notes(snapshot, plan)
     yield from _pod_memory_notes(snapshot, plan)
     yield from _reserved_memory_notes(snapshot, plan)
@@ -133,7 +139,7 @@ def _blocking_setting_notes(plan: Plan) -> Iterator[str]:
         codes.update(reason.code for _pool, reason in failure.reasons)
     for code in sorted(codes & _SETTING_BY_REASON_CODE.keys()):
         setting = _SETTING_BY_REASON_CODE[code]
-        yield f"the setting {setting} blocks launches; to plan with another value: --set {setting}=VALUE"
+        yield f"the setting {setting} blocks launches; to see the plan with another value, add --set {setting}=VALUE"
 
 
 def burstable_notes(snapshot: Snapshot, launches: Iterable[Launch]) -> Iterator[str]:
@@ -146,7 +152,10 @@ def burstable_notes(snapshot: Snapshot, launches: Iterable[Launch]) -> Iterator[
         name = launch.instance_type
         family, _, size = name.partition(".")
         if has_unknown_credits(name):
-            yield f"{name} is burstable: Joinery knows neither its CPU baseline nor the price of extra CPU"
+            yield (
+                f"{name} is burstable: Joinery knows neither its CPU baseline nor the price of CPU credits, so "
+                "sustained load may cost more than shown"
+            )
 
         # The table is by size alone, so it also has a value for m5.large. The family is checked below.
         baseline_percent = t2_baseline_percent(name) or BASELINE_PERCENT_BY_SIZE.get(size)
@@ -218,4 +227,7 @@ def _daemon_limit_notes(snapshot: Snapshot, launch_count: int, limits: DecisionS
         )
     node_count = len(snapshot.claims) + launch_count
     if node_count > limits.max_nodes:
-        yield f"the daemon stops at {limits.max_nodes} nodes (maxNodes), but this plan needs {node_count}"
+        yield (
+            f"the daemon stops launching at {limits.max_nodes} nodes (maxNodes), but this plan needs {node_count}; to "
+            "allow them all, raise that setting"
+        )

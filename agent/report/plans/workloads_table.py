@@ -31,7 +31,7 @@ _OUTCOME_EXPLANATIONS: Final = {
     PodOutcome.RESTARTED: "it is down until its replacement pod has started",
     PodOutcome.STAYS: "it blocks the removal of its node, which still costs money",
     PodOutcome.FINISHES: "Joinery waits for the pod to complete",
-    PodOutcome.HANDED_OVER: "its replacement pod serves before the old pod stops",
+    PodOutcome.HANDED_OVER: "its replacement pod is ready before the old pod stops",
     PodOutcome.IN_TURN: "its replicas are evicted gradually",
 }
 """The legend, in its order. An outcome without an entry appears in the table unexplained."""

@@ -24,7 +24,10 @@ _BLOCKERS_AWAITING_NEW_NODE: Final = frozenset(
 )
 """The disruption blockers that a successful launch would remove."""
 _RECENT_LAUNCH_AGE: Final = timedelta(minutes=5)
-_QUOTA: Final = "the account's quota is too low for {}; raise it in Service Quotas; to see the quotas: `joinery check`"
+_QUOTA: Final = (
+    "the AWS account's EC2 quota is too low to launch {}; raise it in Service Quotas; to see the quotas: "
+    "`joinery check`"
+)
 _EC2_ERROR_TEXTS: Final = {
     "VcpuLimitExceeded": _QUOTA,
     "MaxSpotInstanceCountExceeded": _QUOTA,
@@ -32,11 +35,14 @@ _EC2_ERROR_TEXTS: Final = {
     "FreePlan": "the account's Free plan does not include {}",
     "Unsupported": "EC2 does not offer {}",
     "InvalidFleetConfiguration": "EC2 does not offer {}",
-    PLACEMENT_GROUP_FULL: "the placement group is at its limit of seven instances for {}",
-    PLACEMENT_GROUP_IN_OTHER_ZONE: "the placement group's instances are in a different zone from {}",
+    PLACEMENT_GROUP_FULL: "EC2 cannot launch {}, because the group is at its limit of seven instances per zone",
+    PLACEMENT_GROUP_IN_OTHER_ZONE: (
+        "EC2 cannot launch {}, because the group's existing instances are in a different zone"
+    ),
     "InsufficientFreeAddressesInSubnet": "a subnet has no free addresses in {}",
     SPOT_ROLE_MISSING: (
-        "{} needs a role that is missing: `aws iam create-service-linked-role --aws-service-name spot.amazonaws.com`"
+        "EC2 cannot launch {}, because the account lacks the service-linked role for spot; to create the role: "
+        "`aws iam create-service-linked-role --aws-service-name spot.amazonaws.com`"
     ),
 }
 """Message templates for the EC2 error codes that do not mean a lack of capacity. ``{}`` is the offering."""

@@ -50,7 +50,7 @@ def find_token_expiry_problems(expires_at: datetime | None, now: datetime) -> It
     verb = "expires" if expires_at > now else "expired"
     message = (
         f"the bootstrap token for new nodes {verb} at {format_clock_time(expires_at, now)} UTC, "
-        "and has not been renewed; to see why: `joinery token rotate`"
+        "and has not been renewed; to renew it now, or see why that fails: `joinery token rotate`"
     )
     title = "the bootstrap token is not being renewed"
     yield Problem("Token", "bootstrap", "TokenExpiring", message, title=title, topic="token")
@@ -80,8 +80,9 @@ def hand_over_denied_problem() -> Problem:
     """
     title = "handOver is on, but the daemon lacks permission to patch pods"
     message = (
-        f"{title}; so consolidation skips single-replica workloads, and other evictions cause downtime for them; "
-        "before Kubernetes 1.30, set handOver: false; from 1.30 on, grant the permission: `joinery install`"
+        f"{title}; so Joinery cannot start a replacement pod before an eviction: consolidation skips single-replica "
+        "workloads, and other evictions cause downtime for them; before Kubernetes 1.30, set handOver: false; from "
+        "1.30 on, grant the permission: `joinery install`"
     )
     return Problem("Daemon", "rights", "HandOverDenied", message, title=title)
 

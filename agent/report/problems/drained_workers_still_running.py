@@ -87,7 +87,7 @@ def _running_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: 
     pronoun = _singular_or_plural(nodes, "it", "them")
     message = (
         f"{title}; you pay until you terminate {pronoun}; {_termination_advice(nodes)}; "
-        f"to keep {pronoun} for rollback, without a warning: "
+        f"to keep {pronoun} for rollback and silence this warning: "
         f"{protect_nodes(*_names_for_command(nodes))}"
     )
     # `joinery cost` shows the first command in this message as the next one to run (``advice_text._next_command``).
@@ -106,7 +106,9 @@ def _stopped_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: 
     verb = _singular_or_plural(nodes, "seems", "seem")
     title = f"{pluralize(len(nodes), 'drained instance')} {verb} to be stopped or terminated"
     has_price = any(prices[node.name] for node in nodes)
-    cost_caveat = "; the cluster's cost includes an instance until its Node is deleted" if has_price else ""
+    cost_caveat = (
+        "; Joinery counts an instance in the cluster's cost until you delete its Node object" if has_price else ""
+    )
     they_are = _singular_or_plural(nodes, "it is", "they are")
     message = (
         f"{title}; you still pay for a stopped instance's disks{cost_caveat}; "

@@ -71,11 +71,11 @@ def _disk_or_pid_eviction_problems(cluster: ClusterState, plan: Plan) -> Iterato
 
 def _eviction_advice(cluster: ClusterState, eviction: KubeletEviction) -> str:
     if "resource: pids" in eviction.message or "PIDPressure" in eviction.message:  # the kubelet's own wording
-        return "limit the processes of each pod (podPidsLimit of the kubelet)"
+        return "the node ran low on process IDs, so limit the processes of each pod (podPidsLimit of the kubelet)"
     # A fixed worker is a node that Joinery did not launch, so it has no EC2NodeClass.
     is_fixed_worker = any(node.name == eviction.node and node.is_fixed for node in cluster.snapshot.nodes)
     if is_fixed_worker:
-        return "give its instance a larger disk, or limit what the pods write"
+        return "give the node's instance a larger disk, or limit what the pods write"
     return "give the nodes a larger disk (blockDeviceMappings of the EC2NodeClass), or limit what the pods write"
 
 

@@ -19,7 +19,10 @@ def unmeasured_nodes_problem(node_names: Sequence[str], csrs: Iterable[Certifica
     """
     title = describe_missing_metrics(node_names)
     cause = explain_missing_metrics(node_names, csrs)
-    message = f"{title}; the pods there may use more memory than Joinery plans for them; {cause}"
+    message = (
+        f"{title}; without metrics, Joinery cannot tell whether the pods there use more memory than they request; "
+        f"{cause}"
+    )
     return Problem("Cluster", "metrics", "NodesNotMeasured", message, title)
 
 

@@ -31,9 +31,7 @@ from agent.report.problems.titles_and_topics import launch_rejected_problem, new
 from agent.report.status_document import FleetNode, Problem
 from agent.report.status_problems import NO_POOL
 
-FIRST_POOL_ADVICE: Final = (
-    "to write NodePools and EC2NodeClasses for instances like your workers: `joinery import node`"
-)
+FIRST_POOL_ADVICE: Final = "to generate NodePools and EC2NodeClasses from your existing workers: `joinery import node`"
 """The advice for a cluster that has no NodePool."""
 PHASE_TIMEOUTS: Final = {
     "Launching": timedelta(minutes=1),
@@ -70,8 +68,8 @@ def find_pod_network_problems(cluster: ClusterState, plan: Plan) -> Iterator[Pro
         if any(ready_at is not None and ready_at > backoff.ended_at for ready_at in ready_times):
             continue
         message = (
-            f"a new node was abandoned at {format_clock_time(backoff.ended_at, plan.now)} UTC, because it failed the "
-            f"pod network test with {quote_output(test_failure.message)}; "
+            f"Joinery gave up on a new node at {format_clock_time(backoff.ended_at, plan.now)} UTC, because it failed "
+            f"the pod network test with {quote_output(test_failure.message)}; "
             f"{network_test.likely_causes(pool.node_class)}; to try again at once: `joinery resume`"
         )
         add(pool.name, "NodePool", pool.name, message)

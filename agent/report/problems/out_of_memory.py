@@ -189,8 +189,8 @@ def _request_advice(culprit: _PodMemory, recommendation: LowRequest | None) -> s
         advised_mib = recommendation.advised_mib
     elif culprit.workload.startswith("DaemonSet ") and not culprit.limit_bytes:
         return (
-            f"a pod of {culprit.workload} used {used_mib}Mi and requests {request}; set a memory limit rather than a "
-            "request of that size, which would reserve that memory on every node"
+            f"a pod of {culprit.workload} used {used_mib}Mi and requests {request}; set a memory limit rather than "
+            "raising the request, because a DaemonSet's request reserves that memory on every node"
         )
     or_more = "" if culprit.is_exact else " or more, since usage may have grown after the last measurement"
     return (

@@ -207,8 +207,9 @@ def _cause_and_advice(cluster: ClusterState, failing: _FailingPod) -> str:
     pool_name = pool_name_of_node(cluster, failing.node_name)
     if pool_name and pool_name != pool_name_of_node(cluster, failing.working_node):
         return (
-            f"{cause}; give the nodes of NodePool {pool_name} what the working node has (architecture, sysctls, "
-            "permissions, security groups), or keep the pod off that NodePool with a nodeSelector"
+            f"{cause}; compare the nodes of NodePool {pool_name} with the working node (architecture, sysctls, "
+            "permissions, security groups) and fix the difference, or keep the pod off that NodePool with a "
+            "nodeSelector"
         )
     return (
         f"{cause}; fix node {failing.node_name}, or drain it: `kubectl drain --ignore-daemonsets "

@@ -156,9 +156,14 @@ def _state_and_advice(cluster: ClusterState, node: Node, stuck_pods: Sequence[Po
         command = (
             f"`kubectl taint node {shell_quote(node.name)} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`"
         )
-        parts.append(f"to release its pods, only if you are sure that the instance is off: {command}")
+        parts.append(
+            f"to let its pods start on other nodes, run this only if you are sure that the instance is off: {command}"
+        )
     elif claim is None:
-        parts.append(f"only if the instance is permanently gone: `kubectl delete node {shell_quote(node.name)}`")
+        parts.append(
+            "delete the Node object only if the instance is permanently gone: `kubectl delete node "
+            f"{shell_quote(node.name)}`"
+        )
     elif find_data_blocker(cluster, node) is None:  # nothing, such as local data, blocks the node's removal
         if outlook := _repair_outlook(cluster, claim, node):
             parts.append(outlook)

@@ -192,7 +192,7 @@ def test_default_daemon_limits_are_reported_but_not_applied(tmp_path: Path) -> N
     done = run(*arguments)
     assert "Plan: 150 to launch" in done.stdout
     assert "launchesPerMinute), so this plan would take 8 minutes" in done.stderr
-    assert "stops at 100 nodes (maxNodes), but this plan needs 150" in done.stderr
+    assert "stops launching at 100 nodes (maxNodes), but this plan needs 150" in done.stderr
     assert "Plan: 100 to launch" in run(*arguments, "--set", "maxNodes=100").stdout
 
 
@@ -261,7 +261,10 @@ def test_zone_of_a_volume_is_used_for_pools_that_name_no_zones(tmp_path: Path) -
     files = world(tmp_path, pool(), volume, bound, db)[:2]
     (bought,) = launches(planned(files))
     assert bought["zone"] == "ap-northeast-2c"
-    note = "note: NodePools that specify no zones are assumed to use the zones that the rest of the input specifies: ap-northeast-2c"
+    note = (
+        "note: NodePools that specify no zones are assumed to use the zones that the rest of the input specifies: "
+        "ap-northeast-2c"
+    )
     assert note in run(*files).stderr.splitlines()
 
 

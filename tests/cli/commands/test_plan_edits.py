@@ -187,4 +187,6 @@ def test_subnet_selector_edit_is_reported_as_impossible_to_forecast(cluster: lis
     edit = written(tmp_path, "edit.json", node_class(subnetSelectorTerms=[{"id": "subnet-1"}]))
     done = run(*cluster, "--with", edit, "--detailed-exitcode")
     assert done.exit_code == 2
-    assert done.stdout.startswith("Cannot tell what the edits change: their subnets were not looked up.")
+    assert done.stdout.startswith(
+        "Cannot tell what the edits change: the subnets that the edited manifests select were not looked up in EC2."
+    )

@@ -133,7 +133,7 @@ def test_missing_pvcs_are_assumed_for_files_but_not_for_live_cluster() -> None:
 def test_inconsistent_plan_is_reported_as_bug_and_its_saved_snapshot_exits_1(tmp_path: Path) -> None:
     wrong = contradictory()
     told = [*notes(wrong, decide(wrong, tolerant=True), wrong.settings)]
-    assert "which is a bug in Joinery; this part is left out of the plan" in told[0]
+    assert "which is a bug in Joinery; the plan is incomplete, because it omits the step that failed" in told[0]
     (tmp_path / "saved").write_bytes(snapshot_file.encode(wrong))
     again = run("--snapshot", str(tmp_path / "saved"))
     assert again.exit_code == 1

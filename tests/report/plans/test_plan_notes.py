@@ -17,8 +17,24 @@ from tests.report.example_plans import EXAMPLES, pod, run, written
         ("t3a.xlarge", 4, 0.1504, "$0.150/h covers up to 40% average CPU usage; at full load it costs $0.270/h"),
         ("t4g.large", 2, 0.0672, "$0.067/h covers up to 30% average CPU usage; at full load it costs $0.123/h"),
         ("t2.xlarge", 4, 0.1856, "without CPU credits, it is throttled to 22.5% of its CPUs"),
-        ("t8i.medium", 2, 0.05, "Joinery knows neither its CPU baseline nor the price of extra CPU"),
-        ("t9g.large", 2, 0.08, "Joinery knows neither its CPU baseline nor the price of extra CPU"),
+        (
+            "t8i.medium",
+            2,
+            0.05,
+            (
+                "Joinery knows neither its CPU baseline nor the price of CPU credits, "
+                "so sustained load may cost more than shown"
+            ),
+        ),
+        (
+            "t9g.large",
+            2,
+            0.08,
+            (
+                "Joinery knows neither its CPU baseline nor the price of CPU credits, "
+                "so sustained load may cost more than shown"
+            ),
+        ),
         ("m5.large", 2, 0.096, None),
         ("trn1.2xlarge", 8, 1.34, None),
     ],

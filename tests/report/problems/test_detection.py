@@ -160,7 +160,7 @@ def test_pods_with_the_same_reason_are_one_row_and_one_problem() -> None:
 def test_quota_error_is_not_reported_as_insufficient_capacity() -> None:
     full = CapacityError("spot", NOW + 3 * MINUTE, "t3.large", "a", code="VcpuLimitExceeded")
     [trouble] = drawn(snapshot(in_process_state=InProcessState(capacity_errors=(full,))))[2].trouble
-    assert trouble.message.startswith("the account's quota is too low for spot t3.large a")
+    assert trouble.message.startswith("the AWS account's EC2 quota is too low to launch spot t3.large a")
 
 
 def test_advice_is_not_a_problem() -> None:
@@ -173,7 +173,10 @@ def test_advice_is_not_a_problem() -> None:
 def test_token_overdue_for_rotation_is_reported() -> None:
     assert not [*find_token_expiry_problems(NOW + 61 * MINUTE, NOW), *find_token_expiry_problems(None, NOW)]
     [trouble] = find_token_expiry_problems(NOW + 20 * MINUTE, NOW)
-    assert "expires at 12:20 UTC, and has not been renewed; to see why: `joinery token rotate`" in trouble.message
+    assert (
+        "expires at 12:20 UTC, and has not been renewed; to renew it now, or see why that fails: `joinery token rotate`"
+        in trouble.message
+    )
 
 
 def test_a_lease_says_since_when_nobody_leads() -> None:
