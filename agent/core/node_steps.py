@@ -69,7 +69,9 @@ def _retain_stopped_node(cluster: ClusterState, claim: NodeClaim, node: Node) ->
     """Return a warning, and evictions of the pods without data, if the instance is stopped and must stay; else None."""
     if not _is_stopped(cluster, claim) or (blocker := _blocker_of_stopped_instance(cluster, claim, node)) is None:
         return None
-    message = f"the instance of node {node.name} is stopped. Start it again: Joinery does not replace it"
+    message = (
+        f"the instance of node {node.name} is stopped. Start the instance again. Joinery does not replace the node"
+    )
     warning = _warn_node_not_removed(node, message, blocker)
     return replace(warning, actions=dead_nodes.evict_stateless_pods(cluster, claim))
 

@@ -47,7 +47,7 @@ def test_a_stopped_instance_with_a_local_volume_is_reported_and_not_terminated(w
     world.run(10)
     world.cloud.stop(instance := world.cloud.instances[node])
     world.run(HOUR)
-    assert (instance.state, "is stopped. Start it again" in story.warnings()["NodeKept"]) == ("stopped", True)
+    assert (instance.state, "is stopped. Start the instance again" in story.warnings()["NodeKept"]) == ("stopped", True)
     world.cluster.remove(claim)
     world.run(120)
     assert not instance.alive

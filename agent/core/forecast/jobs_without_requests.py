@@ -37,8 +37,8 @@ def warn_of_unsized_jobs(
     unlisted_count = len(workloads) - _MAX_NAMES_IN_MESSAGE
     more = f" and {unlisted_count} more" if unlisted_count > 0 else ""
     yield (
-        f"the pods of {listed}{more} request no memory or too little, so no node is launched when they run; set "
-        "memory requests on the pods, or add a LimitRange to their namespace"
+        f"the pods of {listed}{more} request no memory or too little, so Joinery launches no node for the memory that "
+        "they use; set memory requests on the pods, or add a LimitRange to their namespace"
     )
 
 

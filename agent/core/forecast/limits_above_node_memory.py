@@ -43,7 +43,7 @@ def describe_limit_above_node_memory(pods: Iterable[Pod], node_bytes_by_pod: Map
         if 0 < node_bytes < limit_bytes:
             message = (
                 f"container {container} of pod {pod.key} has a memory limit of {format_rounded(MEMORY, limit_bytes)}, "
-                f"and its instance has {format_rounded(MEMORY, node_bytes)}"
+                f"but its node's instance has only {format_rounded(MEMORY, node_bytes)}"
             )
             excess_bytes = limit_bytes - node_bytes
             findings.append((-excess_bytes, message))  # negated, so that the largest excess sorts first

@@ -51,8 +51,8 @@ def warn_of_stranded_workloads(
         )
         if lost_nodes and not has_remaining_node:
             yield (
-                f"{workload.kind} {pod.key} could run its next pod only on {', '.join(lost_nodes)}; change its pod "
-                f"template to allow the nodes of a NodePool too, or delete the {workload.kind}"
+                f"{workload.kind} {pod.key} could run its next pod only on {', '.join(lost_nodes)}, which would be "
+                f"removed; change its pod template to allow the nodes of a NodePool too, or delete the {workload.kind}"
             )
 
 

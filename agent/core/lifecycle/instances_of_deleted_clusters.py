@@ -48,8 +48,8 @@ def describe_leftover_instances(snapshot: Snapshot) -> list[LeftoverInstances]:
         )
         instance_ids = sorted(instance.id for instance in instances)
         advice = (
-            f"if that cluster still exists, add {uid} to the setting otherClusters; if it no longer exists: "
-            f"{terminate_instances(snapshot.cluster.region, *instance_ids)}"
+            f"if that cluster still exists, add its UID {uid} to the setting otherClusters; if it no longer exists, "
+            f"terminate its instances: {terminate_instances(snapshot.cluster.region, *instance_ids)}"
         )
         messages.append(LeftoverInstances(problem, advice))
     return messages

@@ -109,8 +109,8 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
             bake_advice = f"then bake a new image, and wait until it is in use: `{bake_command}`; "
         message = (
             f"node {node.name} was launched for Kubernetes {pool.meta.annotations[names.KUBERNETES_VERSION]}, but has "
-            f"kubelet {node.kubelet_version}, so only nodes with an even older kubelet are replaced; either the "
-            "package repository lacks the requested release, or the image or the userData of EC2NodeClass "
+            f"kubelet {node.kubelet_version}, so the upgrade replaces only nodes with an even older kubelet; either "
+            "the package repository lacks the requested release, or the image or the userData of EC2NodeClass "
             f"{pool.node_class} installs a different kubelet, so correct the repository or the EC2NodeClass; "
             f"{bake_advice}to try again: `joinery upgrade-nodes {shell_quote(pool_name)}`"
         )

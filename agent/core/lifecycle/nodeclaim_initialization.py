@@ -157,7 +157,7 @@ def _missing_resource_reason(cluster: ClusterState, claim: NodeClaim, node: Node
                 "DRADriverPoolsNotPublished", f"has no ResourceSlice of {resource.removeprefix(DEVICE_RESOURCE_PREFIX)}"
             )
         if resource.startswith(ALLOCATION_RESOURCE_PREFIX):
-            return Reason("DevicesMissing", "lacks the devices claimed by the pods for which it was launched")
+            return Reason("DevicesMissing", "lacks the devices that its intended pods request in their ResourceClaims")
         return Reason("ResourceNotRegistered", f"reports no {resource}")
     return None
 

@@ -70,7 +70,9 @@ def launch_step(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult:
     stored_request = stored_launch_request_of(claim)
     if stored_request is not None and stored_request.tags.get(names.TAG_CLAIM_UID, claim.uid) != claim.uid:
         # Velero restores a NodeClaim with its annotations, a new UID and no status. Nobody has planned this launch.
-        return delete_step(claim, "InstanceGone", "it is a copy of another NodeClaim, for example from a backup")
+        return delete_step(
+            claim, "InstanceGone", "this NodeClaim is a copy of another NodeClaim, for example restored from a backup"
+        )
 
     timeout_seconds = snapshot.settings.launch_timeout_seconds
     deadline = deadline_after(claim.meta.created_at, timeout_seconds)
@@ -116,7 +118,10 @@ def _resend_step(
         if error.message and error.until > snapshot.now and error.blocks(request):
             return delete_step(claim, "LaunchFailed", f"EC2 keeps failing to launch it ({error.message})")
 
-    message = f"the response to attempt {request.attempt} was lost, so the same request is sent again"
+    message = (
+        f"EC2's response to launch attempt {request.attempt} was lost, so Joinery sends the same request again, which "
+        "cannot launch a second instance"
+    )
     action = ContinueLaunch(
         reason=Reason("LaunchResumed", message),
         claim=object_ref(claim.meta),

@@ -124,6 +124,6 @@ def _impostor_notice(claim: NodeClaim, node: Node) -> Notice:
         "NodeImpersonation",
         f"node {node.name} has the provider ID of NodeClaim {claim.name} ({claim.provider_id}) but is not that "
         "NodeClaim's instance; Joinery does not register the node; if the machine is not yours, delete the Node, and "
-        "revoke the token that this command lists: `joinery token list`",
+        "revoke the bootstrap token that this command lists: `joinery token list`",
     )
     return Notice("Node", node.name, reason, uid=node.meta.uid)

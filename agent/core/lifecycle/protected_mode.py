@@ -117,9 +117,9 @@ def _protect_until_trial(cluster: ClusterState, pool: NodePool, trial: int, fail
     # The count of failures is lost when the daemon restarts, but the trial's number implies a minimum.
     total_failures = max(failures, JOIN_FAILURES_UNTIL_PROTECTED + trial - 1)
     message = (
-        f"{total_failures} nodes of NodePool {pool.name} in a row have failed to join; the next trial launch is at "
-        f"{until:%H:%M:%S} UTC; to see why they failed: `joinery logs INSTANCE`; to end the wait: `joinery resume "
-        f"{shell_quote(pool.name)}`"
+        f"{total_failures} nodes of NodePool {pool.name} in a row have failed to join, so Joinery launches only one "
+        f"trial node at a time; the next trial launch is at {until:%H:%M:%S} UTC; to see why they failed: `joinery "
+        f"logs INSTANCE`; to end the wait: `joinery resume {shell_quote(pool.name)}`"
     )
     return SetProtectedMode(
         reason=Reason("ProtectedMode", message),

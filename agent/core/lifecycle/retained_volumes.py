@@ -33,8 +33,8 @@ def describe(disk: RetainedVolume, region: str) -> tuple[str, str]:
     """Return two messages: one that names the volume and its price, and one on how to read or delete it."""
     origin = f" of NodeClaim {disk.claim}" if disk.claim else ""
     problem = (
-        f"disk {disk.id}{origin} has outlived its instance and may hold data; "
-        f"its {disk.size_gib} GiB cost {_describe_monthly_price([disk])}"
+        f"disk {disk.id}{origin} is an EBS volume that has outlived its instance and may hold data; its "
+        f"{disk.size_gib} GiB cost {_describe_monthly_price([disk])}"
     )
     delete_command = aws("ec2", "delete-volume", region, "--volume-id", disk.id, destroys="its data")
     advice = (

@@ -282,7 +282,7 @@ def _rejection_backoff(cluster: ClusterState, pod: Pod, node_name: str, claim: N
     previous = backoffs.find_last(cluster.snapshot, kind, _backoff_subject(pod))
     until = backoffs.end_after_failure(cluster.snapshot.now, kind, previous)
     pool = cluster.pool_of(claim) if claim is not None else None
-    no_node = "No node" if pod.gang else "Except for one new node to test whether such pods can be scheduled, no node"
+    no_node = "No node" if pod.gang else "Joinery may try one new node for pods like this one. No other node"
     message = (
         f"there is capacity for the pod on node {node_name}, but {pod.scheduler_name or 'kube-scheduler'} does not "
         f"bind it: {_shortened_message(pod)}. {no_node} is kept or launched for the pod before {until:%Y-%m-%d %H:%M} "

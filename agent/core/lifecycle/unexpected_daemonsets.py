@@ -179,9 +179,9 @@ def _overfill_reason(daemonset: DaemonSet, claim: NodeClaim, node: Node) -> Reas
     unplanned_keys = _selected_label_keys(daemonset.template) - _planned_labels(claim).keys()
     message = (
         f"DaemonSet {daemonset.meta.namespace}/{daemonset.meta.name} used capacity on node {node.name} that was "
-        f"planned for pods, so Joinery now reserves capacity for the DaemonSet on new nodes of NodePool {claim.pool}. "
-        f"The DaemonSet selects nodes by {', '.join(sorted(unplanned_keys)) or 'a label'}, which the NodePool does "
-        "not set; if all of the NodePool's nodes have that label, add it to the NodePool's "
+        "planned for pending pods, so Joinery now reserves capacity for the DaemonSet on new nodes of NodePool "
+        f"{claim.pool}. The DaemonSet selects nodes by {', '.join(sorted(unplanned_keys)) or 'a label'}, which the "
+        "NodePool does not set; if all of the NodePool's nodes have that label, add it to the NodePool's "
         "spec.template.metadata.labels"
     )
     return Reason(_KIND.code, message)

@@ -71,9 +71,9 @@ def explain_missing_metrics(node_names: Sequence[str], requests: Iterable[Certif
         )
     if other_nodes:
         causes.append(
-            f"on {format_node_names(other_nodes)}, port 10250 is probably closed to the pod of metrics-server, or the "
-            "kubelet's certificate is self-signed (see docs/workloads/memory.md); to see which: "
-            "`kubectl logs -n kube-system deployment/metrics-server --tail 20`"
+            f"on {format_node_names(other_nodes)}, metrics-server probably cannot reach the kubelet's port 10250, or "
+            "the kubelet's certificate is self-signed (see docs/workloads/memory.md); to see which: `kubectl logs -n "
+            "kube-system deployment/metrics-server --tail 20`"
         )
     return "; ".join(causes)
 

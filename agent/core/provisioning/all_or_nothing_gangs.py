@@ -142,7 +142,10 @@ def _find_overtaking_gangs(
 
     first_gang = partial_gangs[0]
     code = next(reason.code for _, reason in incomplete[first_gang] if reason.code in _CONTESTED_CODES)
-    message = f"new nodes go first to gang {first_gang.name}, which already has some of its nodes"
+    message = (
+        f"new nodes go first to gang {first_gang.name} (pods that must start together), which already has some of the "
+        "nodes that it needs"
+    )
     reasons = (("", Reason(code, message)),)
     return {gang: reasons for gang in gangs if not gang.claims and gang.count_placed(competing_pods) > 0}
 

@@ -232,7 +232,11 @@ def _test_launch_in_pool(
         return Reason("LimitExceeded", f"NodePool {pool.name} is at its limit")
     allowed = suitable & usage.mask_within_limits(offerings)
     if suitable and (forbidden := usage.why_forbidden(offerings, pool.name, allowed or suitable)):
-        return Reason(forbidden.code, f"a limit of NodePool {pool.name} or of the settings does not allow another node")
+        return Reason(
+            forbidden.code,
+            f"spec.limits of NodePool {pool.name}, or a cluster-wide limit in Joinery's settings, does not allow "
+            "another node",
+        )
 
     if allowed:
         # Allow fallbacks, because EC2 may lack the cheapest offering for days, as is common for spot.
@@ -265,7 +269,10 @@ def why_quota_is_tight(cluster: ClusterState, node_class: ClassName, instance_ty
     if quota - used - needed >= _SPARE_VCPUS:
         return ""
     name = quota_name(instance_type, capacity_type)
-    return f'EC2\'s quota "{name}" is {quota} vCPUs, and baking must leave {_SPARE_VCPUS} of them free for pods'
+    return (
+        f'EC2\'s quota "{name}" is {quota} vCPUs, and Joinery bakes images only if {_SPARE_VCPUS} of those vCPUs '
+        "remain free for nodes"
+    )
 
 
 def _used_vcpus(cluster: ClusterState, group: str, capacity_type: str) -> int:

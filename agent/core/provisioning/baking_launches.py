@@ -101,7 +101,12 @@ def _choose_builder_offerings(
     offerings = baking_instances.builder_offerings(cycle.cluster, node_class, recipe.base_image)
     if not offerings:
         max_price = f"${baking_instances.MAX_BUILDER_PRICE / 1e9:.2f}/h"
-        return Reason("NoBuilder", f"no on-demand instance type for a builder is available for {max_price} or less")
+        return Reason(
+            "NoBuilder",
+            "no image is baked for now: the temporary instance that builds it must be on-demand and cost at most "
+            f"{max_price} (a built-in limit), and no such type is available. Nodes still launch, so no action is "
+            "needed",
+        )
     cheapest_type = offerings[0].override.instance_type
     if blocker := _why_quota_blocks(cycle, node_class, cheapest_type, "on-demand", is_requested=is_requested):
         return blocker
@@ -160,7 +165,10 @@ def launch_test_node(
     if blocker := _why_baking_is_blocked(cycle, node_class, recipe, is_requested=record.is_asked):
         return blocker
     if cycle.pods_hit_cluster_limit:
-        return Reason("Braked", "pods are pending because of a limit, so no test node is launched")
+        return Reason(
+            "Braked",
+            "pods are pending because of a cluster-wide limit, so no node is launched to test the baked image for now",
+        )
 
     max_price = None if _has_opted_in(cycle, node_class) else baking_instances.MAX_TEST_NODE_PRICE
     expires_at = cycle.now + image_tests.time_limit(cycle.cluster, record) + image_tests.TEST_NODE_EXPIRY_MARGIN
@@ -200,12 +208,16 @@ def _why_baking_is_blocked(
 
     cheapest = baking_instances.cheapest_test_node(cycle.cluster, node_class, recipe.base_image)
     if cheapest is None:
-        return Reason("NotSuited", "its NodePools allow only reserved capacity, which a test node would take from pods")
+        return Reason(
+            "NotSuited",
+            "no image is baked, because the EC2NodeClass's NodePools allow only reserved capacity, which a node that "
+            "tests the image would take from pods",
+        )
     instance_type, offering = cheapest
     if offering.price_nano_usd > baking_instances.MAX_TEST_NODE_PRICE and not _has_opted_in(cycle, node_class):
         cause = (
-            "each baked image is tested on a node that runs for a few minutes, at "
-            f"${offering.price_nano_usd / 1e9:.2f}/h"
+            "baking is skipped because of its cost: each baked image is tested for a few minutes on a node that "
+            f"costs ${offering.price_nano_usd / 1e9:.2f}/h"
         )
         return Reason("NotSuited", f"{cause}; set spec.bake: true in the EC2NodeClass to bake anyway")
 
@@ -213,7 +225,10 @@ def _why_baking_is_blocked(
     if len(launch_times) >= _MAX_INSTANCES_PER_HOUR:
         next_allowed_at = launch_times[-_MAX_INSTANCES_PER_HOUR] + timedelta(hours=1)
         if cycle.wait_until(next_allowed_at):
-            message = f"the EC2NodeClass has had {_MAX_INSTANCES_PER_HOUR} builders and test nodes in the last hour"
+            message = (
+                f"baking continues within an hour: Joinery has reached its hourly limit of {_MAX_INSTANCES_PER_HOUR} "
+                "instances for building and testing this EC2NodeClass's images"
+            )
             return Reason("Braked", message)
     return _why_quota_blocks(cycle, node_class, instance_type, offering.capacity_type, is_requested=is_requested)
 

@@ -132,11 +132,14 @@ def next_backoff(cluster: ClusterState, gang: Gang, reasons: PoolReasons) -> Bac
         relevant_reasons = [reason for _, reason in reasons]
     causes = [reason.brief or reason.message for reason in relevant_reasons]
     if (pod := _find_expendable_pod(cluster, gang)) is not None:
-        causes.append(f"expendable pod {pod.key} uses capacity there, which the gang's scheduler has not freed")
+        causes.append(
+            f"low-priority pod {pod.key} uses capacity on those nodes, and the gang's scheduler has not preempted it"
+        )
 
     message = (
-        f"gang {gang.name} could not start on its nodes ({'; '.join(causes)}). Joinery removes those nodes, and "
-        f"retries at {retry_at:%H:%M} UTC, or immediately after `joinery resume`"
+        f"gang {gang.name} could not start on its nodes ({'; '.join(causes)}). The gang's pods must all start "
+        f"together, so Joinery removes those nodes, and retries at {retry_at:%H:%M} UTC, or immediately after "
+        "`joinery resume`"
     )
     first_pod_key = next(iter(gang.pods))
     return backoffs.after_failure(

@@ -62,12 +62,12 @@ def test_reason_names_system_reserve_if_only_that_makes_pod_unschedulable(
 ) -> None:
     said = " ".join(plan(tmp_path, {"requests": {"memory": memory}}, types=kind).stdout.split())
     assert "allow larger types" in said or "relax the NodePool" in said
-    assert ("a node reserves 612Mi for its system (see kubelet.systemReserved" in said) == is_told
+    assert ("a node reserves 612Mi for system processes (see kubelet.systemReserved" in said) == is_told
 
 
 def test_container_whose_memory_limit_exceeds_its_new_instance_is_noted(tmp_path: Path) -> None:
     def notes(limit: str) -> str:
         return " ".join(plan(tmp_path, {"requests": {"memory": "1Gi"}, "limits": {"memory": limit}}).stderr.split())
 
-    assert "has a memory limit of 4Gi, and its instance has " in notes("4Gi")
+    assert "has a memory limit of 4Gi, but its node's instance has only " in notes("4Gi")
     assert "memory limit" not in notes("1500Mi")

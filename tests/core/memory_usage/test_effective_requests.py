@@ -215,7 +215,7 @@ def test_pod_too_large_for_any_new_node_is_unschedulable_and_reason_shows_use_an
     cluster = world(worker, configmap=stored(5120), pools=(ONLY_MEDIUM,), claims=(), instances=())
     plan = decide(cluster)
     assert not plan.launches
-    assert "it counts as 5Gi of memory based on its measured usage, and requests 512Mi" in str(
+    assert "Joinery counts it as 5Gi of memory based on its measured usage, but it requests 512Mi" in str(
         plan.scheduling_failures[0].reasons[0][1]
     )
 
@@ -226,7 +226,9 @@ def test_unschedulable_reason_quotes_measured_memory_only_for_the_pod_that_uses_
     worker = own(1, replica("web-v1-0", "512Mi"), replica(other, other_request), labels={names.REPLACE_LABEL: ""})
     plan = decide(world(worker, configmap=stored(5120), pools=(ONLY_MEDIUM,), claims=(), instances=()))
     messages = {failure.pod: failure.reasons[0][1].message for failure in plan.scheduling_failures}
-    assert "counts as 5Gi of memory based on its measured usage, and requests 512Mi" in messages["default/web-v1-0"]
+    assert (
+        "counts it as 5Gi of memory based on its measured usage, but it requests 512Mi" in messages["default/web-v1-0"]
+    )
     assert "measured" not in messages[f"default/{other}"]
 
 
@@ -262,7 +264,9 @@ def test_a_saved_snapshot_repeats_the_decision_and_its_explanation():
     assert decide(again) == decide(cluster)
     assert bought(decide(again)) == ["t3.large", "t3.medium"]
     explained = explain_pod(again, decide(again), "default/web-v1-0")
-    assert explained.used_memory == "it counts as 6Gi of memory based on its measured usage, and requests none"
+    assert (
+        explained.used_memory == "Joinery counts it as 6Gi of memory based on its measured usage, but it requests none"
+    )
 
 
 def troubles(cluster):

@@ -81,7 +81,7 @@ def test_without_a_pending_csr_the_advice_names_the_port_and_a_self_signed_certi
 def test_each_node_is_named_with_its_own_cause():
     cause = explain_missing_metrics(["closed", ID], [serving()])
     assert f"serving certificate of node {ID};" in cause
-    assert "on node closed, port 10250" in cause
+    assert "on node closed, metrics-server probably cannot reach the kubelet's port 10250" in cause
 
 
 def test_message_names_three_nodes_and_counts_the_rest():

@@ -70,7 +70,8 @@ def test_container_whose_memory_limit_exceeds_its_node_is_reported(cluster: Clus
         cluster.run(Running(pod=name, more={"containers": [{"name": "app", "image": "app", "resources": resources}]}))
     [finding] = check_memory_limits(cluster.site())
     assert (
-        finding.message == "container app of pod kube-system/java has a memory limit of 4Gi, and its instance has 2Gi"
+        finding.message
+        == "container app of pod kube-system/java has a memory limit of 4Gi, but its node's instance has only 2Gi"
     )
 
 

@@ -126,7 +126,7 @@ def refuse_blind_move(cluster: Cluster):
         return sum(float(amount) >= HELD_MIB << 20 for amount in used) == len(APPS)
 
     cluster.wait("the kubelets' figures", are_all_measured, seconds=120, pause=5)
-    assert "based on its measured usage, and requests none" in " ".join(cluster.show(f"! {command} 2>&1").split())
+    assert "based on its measured usage, but it requests none" in " ".join(cluster.show(f"! {command} 2>&1").split())
     assert not cluster.get(f"nodes -l {names.REPLACE_LABEL}")
 
 

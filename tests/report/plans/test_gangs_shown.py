@@ -28,7 +28,8 @@ def test_partially_provisioned_gang_is_shown_until_its_next_attempt() -> None:
     paused = half(configmap=StateConfigMap(stored=decide(half()).stored))
     sentence = (
         "Gang default/a could not start on its nodes (capacity for 2 of 4, then NodePool workers: EC2 has no "
-        "capacity for any suitable type (no capacity)). Joinery removes those nodes, and retries at 12:03 UTC"
+        "capacity for any suitable type (no capacity)). The gang's pods must all start together, so "
+        "Joinery removes those nodes, and retries at 12:03 UTC"
     )
     assert all(sentence in text for text in shown(paused))
     later = replace(paused, now=paused.now + timedelta(minutes=3), claims=(), nodes=(), instances=())

@@ -133,13 +133,13 @@ def _cause_and_advice(t2_nodes: Collection[NodeName], launch_by_node: Mapping[No
     """Return the end of the message about a CPU shortage."""
     if not t2_nodes:
         return (
-            "which leaves too little for a busy hour; give the pods CPU requests, so that Joinery launches enough "
-            "capacity"
+            "which leaves too little CPU for a busy hour; give the pods CPU requests, so that Joinery launches "
+            "enough capacity"
         )
     # Requests would not help, because a T2 node offers all its CPUs to kube-scheduler.
     pools = sorted({launch_by_node[name].draft.pool for name in t2_nodes if name in launch_by_node})
     if pools:
-        advice = f"let NodePool {', '.join(pools)} launch T3 instead"
+        advice = f"let NodePool {', '.join(pools)} launch T3 instance types instead"
     else:
         advice = f"replace {', '.join(sorted(t2_nodes))} too, through a NodePool that launches T3"
     return f"because a T2 instance is throttled to its baseline once its CPU credits are spent; {advice}"

@@ -108,7 +108,7 @@ def describe_full_workers(snapshot: Snapshot, measured: MeasuredUsage, removed_n
     message = f"{opening}, and {tense}tainted {names.MEMORY_FULL_TAINT} to keep further pods away"
     if exempt := sorted(_exempt_workers(counted_snapshot, removed_nodes)):
         message += (
-            f"; unless Joinery also has a node, {format_node_names(exempt)} is then left untainted, "
-            "because the taint would put all replicas on the only other worker"
+            f"; while no node launched by Joinery is running, {format_node_names(exempt)} is then left untainted, "
+            "because the taint would force all replicas of a workload onto the only other worker"
         )
     return message

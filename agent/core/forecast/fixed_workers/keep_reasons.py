@@ -108,7 +108,10 @@ def _describe_move_to_control_plane(cluster: ClusterState, node: Node) -> str:
         for pod in filter(is_reschedulable, cluster.pods_by_node.get(node.name, ())):
             is_meant_for_control_plane = tolerates(pod.tolerations, (Taint(names.CONTROL_PLANE, "NoSchedule"),))
             if not is_meant_for_control_plane and pod_fits_node(cluster, pod, control_plane):
-                return f"pod {pod.key} could move to the control plane node {control_plane.name}, which has no taint"
+                return (
+                    f"pod {pod.key} could move to the control plane node {control_plane.name}, which has no taint to "
+                    "keep workloads off"
+                )
     return ""
 
 

@@ -41,7 +41,9 @@ from agent.model.names import ClassName
 from agent.model.plan import Placement, Snapshot
 from agent.model.reasons import Reason, SchedulingFailure
 
-_EC2_UNREADABLE: Final = "EC2 cannot be read, so it is not known what Joinery could launch; to see why: `joinery check`"
+_EC2_UNREADABLE: Final = (
+    "EC2 cannot be read, so Joinery does not know which instance types it could launch; to see why: `joinery check`"
+)
 _TYPES_UNKNOWN: Final = "the instance types of EC2NodeClass {} are not known yet; to see why: `joinery check`"
 _NO_PARTICULAR_POOL: Final = ""
 _UNDECIDED: Final = "no target node was chosen for it"
@@ -268,7 +270,8 @@ def _closing_time_warning(snapshot: Snapshot, placements: Sequence[Placement], l
     if not closing_pools:
         return ""
     return (
-        f"pods run in NodePool {closing_pools}, and may be down during its scheduled shutdown ({names.CLOSED_WINDOWS})"
+        f"pods run in NodePool {closing_pools}, and may be down during that NodePool's scheduled shutdown "
+        f"({names.CLOSED_WINDOWS})"
     )
 
 
@@ -326,15 +329,18 @@ def _why_unmovable(cluster: ClusterState, pod: Pod) -> str:
         return ""
     if pod.never_pulled_image and pod.owner_kind:
         return (
-            f"has imagePullPolicy: Never, so another node may lack its image {pod.never_pulled_image}; push that to a "
-            "registry, and set IfNotPresent"
+            f"has imagePullPolicy: Never, so another node may lack its image {pod.never_pulled_image}; push the image "
+            "to a registry, and set imagePullPolicy: IfNotPresent"
         )
     if not may_be_evicted(cluster, pod):
         return _why_not_evictable(cluster, pod)
     # The drain waits for a pod that runs to completion, so only a long-running one would be lost.
     would_be_lost = not pod.owner_kind and not is_annotated_safe_to_evict(pod.meta) and pod.restart_policy == "Always"
     if would_be_lost:
-        return f'has no controller that would recreate it; to allow its loss, annotate it {names.SAFE_TO_EVICT}: "true"'
+        return (
+            "has no controller that would recreate it; if losing the pod is acceptable, annotate it "
+            f'{names.SAFE_TO_EVICT}: "true"'
+        )
     return ""
 
 

@@ -25,7 +25,10 @@ from agent.model.plan import Snapshot
 
 _ONLY_TEMPORARY_NODES: Final = (
     KeepCause.UNKNOWN,
-    "pods fit only on nodes that Joinery may have launched for a burst; run this again at a quiet hour, or in a day",
+    (
+        "pods fit only on nodes that Joinery may have launched for a temporary load peak; run this command again at "
+        "a quiet hour, or in a day"
+    ),
 )
 
 ForecastCache = list[tuple[Snapshot, dict[frozenset[str], ReplacementForecast]]]

@@ -57,7 +57,10 @@ def instance_warnings(
     )
     unpriced_types = sorted({launch.instance_type for launch in launches if has_unknown_credits(launch.instance_type)})
     if unpriced_types:
-        yield f"pods run on the burstable {', '.join(unpriced_types)}, whose CPU credits may add an unknown cost"
+        yield (
+            f"pods run on burstable instances ({', '.join(unpriced_types)}), whose CPU credits may add a cost that "
+            "Joinery cannot estimate"
+        )
 
 
 def _warnings_for(
@@ -81,9 +84,7 @@ def _warnings_for(
         nodes_to_cordon = [node.name for node in nodes if _can_take_any(cluster, node, fitting_pods)]
         cordon = f"first run: `kubectl cordon {shell_quote(*nodes_to_cordon)}`"
         pod_names = _name_pods(fitting_pods)
-        yield (
-            f"{pod_names} may run on {description}; to prevent that, possibly at the cost of a lower saving, {cordon}"
-        )
+        yield (f"{pod_names} may run on {description}; to prevent that, which may reduce the saving, {cordon}")
 
 
 def _fits_on_any(cluster: ClusterState, pod: Pod, nodes: Sequence[Node]) -> bool:

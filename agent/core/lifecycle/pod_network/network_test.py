@@ -235,9 +235,9 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
 def likely_causes(node_class: str) -> str:
     """Return advice for the user on why the test fails on the new nodes of an EC2NodeClass."""
     return (
-        "most likely a security group drops the pod network's traffic; otherwise compare the two nodes' subnets, "
-        f"images and userData; once you correct EC2NodeClass {node_class}, another node is launched; to look for the "
-        "cause: `joinery check`"
+        "most likely a security group drops the pod network's traffic; otherwise compare the subnets, images and "
+        f"userData of the failing node and a working node; once you correct EC2NodeClass {node_class}, Joinery "
+        "launches another node; to look for the cause: `joinery check`"
     )
 
 

@@ -61,7 +61,9 @@ def test_remaining_t2_counts_its_baseline_cpu_and_the_advice_is_to_replace_it_to
 
 
 def test_a_new_t2_counts_for_its_baseline_and_the_advice_names_its_pool():
-    assert lack(cluster(FOUR_T2, "t2.large"), "abcd", 150).endswith("let NodePool workers launch T3 instead")
+    assert lack(cluster(FOUR_T2, "t2.large"), "abcd", 150).endswith(
+        "let NodePool workers launch T3 instance types instead"
+    )
 
 
 def test_pods_that_stay_below_the_baseline_may_share_a_t2():
@@ -99,7 +101,12 @@ def test_a_new_spot_node_is_announced_only_for_pods_that_are_not_on_spot_now():
 
 @pytest.mark.parametrize(
     ("sold", "said"),
-    [("t2.large", ["slows down"]), ("t8i.large", ["unknown cost"]), ("t3.large", []), ("trn1.2xlarge", [])],
+    [
+        ("t2.large", ["slows down"]),
+        ("t8i.large", ["a cost that Joinery cannot estimate"]),
+        ("t3.large", []),
+        ("trn1.2xlarge", []),
+    ],
 )
 def test_a_new_burstable_node_is_announced_unless_its_credits_are_in_the_price(sold, said):
     clauses = forecast_replacement(cluster({"a": "m5.large"}, sold), ["a"]).drawbacks

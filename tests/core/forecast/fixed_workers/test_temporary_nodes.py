@@ -97,4 +97,4 @@ def test_if_a_burst_has_used_up_the_limit_the_advice_does_not_say_that_the_pods_
     cause, message = advice(cluster(scan_pod(), limits={"nodes": 1})).keep_reasons["worker"]
 
     assert cause is KeepCause.UNKNOWN
-    assert message.startswith("pods fit only on nodes that Joinery may have launched for a burst")
+    assert message.startswith("pods fit only on nodes that Joinery may have launched for a temporary load peak")
