@@ -56,8 +56,9 @@ from agent.model.user_messages import shell_quote
 NODE_NAME_LABEL: Final = re.compile(r"/(hostname|node|nodename|nodeid)$")
 """Matches the labels by which storage drivers tie a volume to one node."""
 _TOO_MANY_DEVICES_ADVICE: Final = (
-    "with allocationMode All, the largest types would give one claim more than the 32 devices that Kubernetes allows; "
-    "use one claim for each DeviceClass, or allow other types that have such devices"
+    "Kubernetes allows at most 32 devices per ResourceClaim, and with allocationMode All, the pod's ResourceClaim "
+    "would exceed that on the largest instance types; use one ResourceClaim for each DeviceClass, or allow other "
+    "types that have such devices"
 )
 _LEGACY_NODEPOOL_LABEL: Final = "karpenter.sh/provisioner-name"
 _USABLE_BYTES_PER_GB: Final = 10**9 * (100 - FILE_SYSTEM_PERCENT) // 100 * 9 // 10
@@ -135,7 +136,7 @@ def explain_no_types(offerings: OfferingIndex, pool_name: PoolName) -> str:
     if available_count < len(template.types):
         chain.append(f"{available_count} that can be launched")
         if not remaining:
-            return f"{' → '.join(chain)}; none of them can be launched at the moment"
+            return f"{' → '.join(chain)}; none of these instance types can be launched at the moment"
 
     applied: list[_Constraint] = []
     for constraint in _pool_constraints(class_offerings, template.pool):
@@ -146,7 +147,10 @@ def explain_no_types(offerings: OfferingIndex, pool_name: PoolName) -> str:
             return f"{' → '.join(chain)}; {_advice_for_pool(class_offerings, template.pool, constraint, applied)}"
         remaining = narrowed
         applied.append(constraint)
-    return f"{' → '.join(chain)} → 0 with capacity for the DaemonSets that would run there; allow larger types"
+    return (
+        f"{' → '.join(chain)} → 0 with capacity for the DaemonSets that would run there; allow larger types in the "
+        "NodePool's requirements"
+    )
 
 
 def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask: OfferingMask, group: PodGroup) -> str:
@@ -173,7 +177,10 @@ def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask
             return f"{' → '.join(chain)}; {advice}"
         remaining = narrowed
         applied.append(constraint)
-    return f"{' → '.join(chain)}; each of the pod's constraints matches some types, but no type matches them all"
+    return (
+        f"{' → '.join(chain)}; each of the pod's constraints matches some types, but no type matches them all; relax "
+        "one of the pod's constraints"
+    )
 
 
 def _why_devices_are_missing(offerings: OfferingIndex, pool: NodePool, pool_mask: OfferingMask, group: PodGroup) -> str:
@@ -295,7 +302,10 @@ def _advice_for_pool(
         return f"no type matches this requirement{hint}; change the NodePool's requirement"
     conflict = _find_conflict(constraint, applied)
     if conflict is None:
-        return "each requirement matches some types, but no type matches them all; change one of them"
+        return (
+            "each requirement matches some types, but no type matches them all; change one of the NodePool's "
+            "requirements"
+        )
     return f"no type has both {conflict.text} and {constraint.text}; change one of the NodePool's requirements"
 
 
@@ -308,7 +318,7 @@ def _advice_for_missing_reservation(
     if not asks_for_reservation or class_offerings.mask_matching(Requirements({key: values})):
         return ""
     cause = f"EC2NodeClass {pool.node_class} currently matches no such capacity reservation"
-    return f"{cause}; if your reservation has not started yet, pods that need it wait until it starts"
+    return f"{cause}; if your reservation has not started yet, pods that need it stay pending until its start time"
 
 
 def _advice_for_conflict(offerings: OfferingIndex, later: _Constraint, earlier: _Constraint, group: PodGroup) -> str:
@@ -327,7 +337,7 @@ def _advice_for_conflict(offerings: OfferingIndex, later: _Constraint, earlier: 
     if resource.startswith(TOO_MANY_DEVICES_PREFIX):
         return _TOO_MANY_DEVICES_ADVICE
     if resource.startswith(ALLOCATION_RESOURCE_PREFIX):
-        return f"types with {earlier.text} have no such devices: change the claim, or allow other types"
+        return f"types with {earlier.text} have no such devices: change the pod's ResourceClaim, or allow other types"
 
     maximum = _describe_max_free(offerings, earlier.mask, later.resource_index, group)
     alternative = "" if describe_volume(group, earlier.key) else f", or remove {earlier.text}"
@@ -353,11 +363,14 @@ def _advice_for_request(
 
     if pool_requirement is not None:
         amount_text = "none" if lacks_resource else f"at most {maximum}{note}"
-        return f"types with the NodePool's {pool_requirement} have {amount_text}: request less, or relax the NodePool"
+        return (
+            f"types with the NodePool's {pool_requirement} have {amount_text}: request less, or relax the NodePool's "
+            "requirements"
+        )
     if lacks_resource and not class_offerings.max_free_capacity(class_offerings.usable_mask, resource_index):
         return (
-            f"no instance type is known to have {resource}; if some have it, "
-            "declare it in a NodeOverlay (spec.capacity)"
+            f"no instance type is known to have {resource}; if some types do have this resource, declare it in a "
+            "NodeOverlay (spec.capacity)"
         )
     if lacks_resource:
         return "none of these types has this resource: remove the request from the pod, or allow types that have it"
@@ -376,15 +389,18 @@ def _advice_for_missing_device(resource: str, pool_requirement: str | None) -> s
     """
     if resource == INSTANCE_STORE:
         return (
-            "its volume needs local NVMe disks that its CSI driver supports: allow types such as m6id, in an "
-            "EC2NodeClass without instanceStorePolicy"
+            "the pod's volume needs local NVMe disks (instance store) that its CSI driver supports: allow types such "
+            "as m6id in the NodePool, and use an EC2NodeClass without instanceStorePolicy"
         )
     if resource.startswith(TOO_MANY_DEVICES_PREFIX):
         return _TOO_MANY_DEVICES_ADVICE
     if resource.startswith((ALLOCATION_RESOURCE_PREFIX, DEVICE_RESOURCE_PREFIX)):
-        return "allow types that have such devices, or change the claim"
+        return "allow types that have such devices in the NodePool, or change the pod's ResourceClaim"
     if resource.startswith(DEVICE_CLASS_RESOURCE_PREFIX) and pool_requirement is None:
-        return "its DeviceClass is missing, or no type is known to have such devices (docs/nodes/gpu.md)"
+        return (
+            "the DeviceClass that the pod requests is missing, or no type is known to have such devices "
+            "(docs/nodes/gpu.md)"
+        )
     return ""
 
 
@@ -429,9 +445,9 @@ def _advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: _Con
     pool_requirements = _pool_requirements(pool)
     if _lacks_zone_ids(class_offerings, key, pool_requirements):
         return (
-            f"the status of EC2NodeClass {pool.node_class}, which maps zone names to zone IDs, is missing: use only "
-            f"names or only IDs, or add the status from: `kubectl get ec2nodeclass {shell_quote(pool.node_class)} -o "
-            "yaml`"
+            f"zone names cannot be matched to zone IDs, because the status of EC2NodeClass {pool.node_class} is "
+            "missing: use only names or only IDs in the pod and the NodePool, or add the status from: `kubectl get "
+            f"ec2nodeclass {shell_quote(pool.node_class)} -o yaml`"
         )
     if not pool_requirements.get(key).intersects(values):
         pool_text = _describe_requirement(key, pool_requirements.get(key))
@@ -442,8 +458,8 @@ def _advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: _Con
     matching = class_offerings.mask_matching(Requirements({key: values}))
     if (excluding := _excluding_pool_requirement(class_offerings, pool, matching)) is not None:
         return (
-            f"no type has both this label and the NodePool's {excluding}; remove this requirement from the pod, or "
-            "relax the NodePool's requirements"
+            f"no type matches both this requirement of the pod and the NodePool's {excluding}; remove this "
+            "requirement from the pod, or relax the NodePool's requirements"
         )
 
     pool_values = offerings.label_values(offerings.mask_of_pool(pool.name), key)
@@ -461,8 +477,8 @@ def _advice_for_special_label(key: str, values: ValueSet, group: PodGroup) -> st
         return "it is a Windows pod, and Joinery launches only Linux nodes"
     if key in {names.CONTROL_PLANE, "node-role.kubernetes.io/master"}:
         return (
-            "it requires a control plane node, and Joinery launches none; free up capacity on the control plane, or "
-            "remove that requirement from the pod"
+            "the pod requires a control plane node, and Joinery launches none; free up capacity on the control "
+            "plane, or remove that requirement from the pod"
         )
     if key == _LEGACY_NODEPOOL_LABEL:
         return f"since Karpenter 0.32 that label is called {names.NODEPOOL}; use that name in the pod"
@@ -470,8 +486,8 @@ def _advice_for_special_label(key: str, values: ValueSet, group: PodGroup) -> st
         if NODE_NAME_LABEL.search(key):
             return f"{volume} is tied to an existing node, so a new node cannot use it"
         return (
-            f"{volume} can only be used there; allow that location in the NodePool and in the subnets of its "
-            "EC2NodeClass"
+            f"{volume} can only be used in that location; allow the location in the NodePool's requirements and in "
+            "the subnets of its EC2NodeClass"
         )
     if key == names.HOSTNAME:
         return "the name of a new node is not known in advance; remove this requirement from the pod"
@@ -536,7 +552,7 @@ def _describe_max_free(offerings: OfferingIndex, mask: OfferingMask, resource_in
 
 def _describe_reserved_memory(instance_type: InstanceType) -> str:
     reserved = format_rounded(MEMORY, instance_type.overhead.memory_bytes)
-    return f"a node reserves {reserved} for its system (see kubelet.systemReserved of the EC2NodeClass)"
+    return f"a node reserves {reserved} for system processes (see kubelet.systemReserved of the EC2NodeClass)"
 
 
 def _describe_type_count(type_count: int) -> str:

@@ -202,8 +202,8 @@ def _why_below_min_values(tracker: LimitTracker, offerings: OfferingIndex, launc
         return None
     requirement, value_count = unmet
     message = (
-        f"NodePool {launch.pool} requires {requirement.min_values} values of {requirement.key} (minValues) but "
-        f"the instance types that fit within the limits have only {value_count}; raise {tracker.limit_names}, or "
+        f"NodePool {launch.pool} requires {requirement.min_values} different values of {requirement.key} (minValues), "
+        f"but the instance types that fit within the limits have only {value_count}; raise {tracker.limit_names}, or "
         "lower minValues"
     )
     return Reason("LimitExceeded", message)

@@ -37,7 +37,10 @@ def explain_price_cap(inputs: SchedulingInput, total_price: int, node_price: int
         message += f" (${_usd(terminating_price)}/h of it for nodes that are being removed)"
     # The surcharge is mentioned only if the node would fit without it.
     if current_price + node_price <= price_cap:
-        message += f", ${_usd(fallback_surcharge)}/h is reserved until EC2 has chosen the types of new nodes"
+        message += (
+            f", ${_usd(fallback_surcharge)}/h is reserved in case EC2 chooses more expensive types for the nodes "
+            "being launched"
+        )
     message += f", and the cheapest suitable new node costs ${_usd(node_price)}/h more"
     return Reason("MaxPricePerHour", f"{message}, which exceeds maxPricePerHour ${_usd(price_cap)}")
 
@@ -62,10 +65,14 @@ def explain_pool_limit(
     has_planned_node = any(
         claim.pool == pool.name and claim.provider_id is None for claim in inputs.claims_for_pool_limits
     )
-    remark = " (a planned node counts as the largest type that it may become)" if has_planned_node else ""
+    remark = (
+        " (a node that is still being launched counts as the largest type that EC2 may choose for it)"
+        if has_planned_node
+        else ""
+    )
     message = (
-        f"NodePool {pool.name} uses {name} {used_text} of its limit {limit}{remark}, "
-        f"and the remainder is too small even for {smallest_type.name}; raise spec.limits or remove nodes"
+        f"NodePool {pool.name} uses {used_text} of its {name} limit of {limit}{remark}, and the remainder is too "
+        f"small even for {smallest_type.name}; raise spec.limits or remove nodes"
     )
     all_limits = ", ".join(f"{key}: {format_amount(key, amount)}" for key, amount in sorted(limits.items()))
     return Reason("LimitExceeded", message, brief=f"NodePool {pool.name} is at its limit ({all_limits})")

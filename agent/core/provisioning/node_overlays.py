@@ -290,8 +290,8 @@ def _pool_labels_by_class(types_by_class: _TypesByClass, pools: Iterable[NodePoo
 
 def _conflict_message(other: NodeOverlay, price_or_resource: str, type_name: InstanceTypeName) -> str:
     return (
-        f"it conflicts with NodeOverlay {other.meta.name}, which has the same weight, over the {price_or_resource} of "
-        f"{type_name}; give one of the two a higher spec.weight. Until then, this NodeOverlay has no effect"
+        f"it conflicts with NodeOverlay {other.meta.name}: both set the {price_or_resource} of {type_name}, and both "
+        "have the same weight; give one of the two a higher spec.weight. Until then, this NodeOverlay has no effect"
     )
 
 

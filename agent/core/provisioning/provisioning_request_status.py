@@ -135,7 +135,7 @@ def _inactive_progress(request: ProvisioningRequest, now: datetime) -> RequestPr
             return RequestProgress(request, state, Reason(condition.reason, condition.message), is_decided=False)
 
     if request.is_handled_elsewhere:
-        message = "another autoscaler has handled it; recreate the request if Joinery should handle it"
+        message = "another autoscaler has handled this ProvisioningRequest; recreate it if Joinery should handle it"
         return RequestProgress(request, "Ignored", Reason("OtherAutoscaler", message), is_decided=False)
     if not request.is_accepted:
         return RequestProgress(

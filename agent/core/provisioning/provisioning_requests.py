@@ -403,7 +403,7 @@ def _no_capacity_reason(active: ActiveRequest, fitting_count: int, failures: Ite
             return Reason(CAPACITY_NOT_FOUND, reason.message)
     pods_text = pluralize(len(active.unbound_keys), "pod")
     message = (
-        f"the ready nodes have capacity for {fitting_count} of {pods_text}, "
-        "and this provisioning class launches no nodes"
+        f"the ready nodes have capacity for {fitting_count} of {pods_text}, and the provisioning class check-capacity "
+        "launches no nodes"
     )
     return Reason(CAPACITY_NOT_FOUND, message)

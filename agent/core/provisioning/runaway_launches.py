@@ -195,9 +195,9 @@ def _count_tainted_node(
 ) -> Backoff:
     """Return the record of an undeclared taint, with one more node counted than in the ``previous`` record."""
     message = (
-        f"the taint {format_taint(repelled.taint)} kept pods off their new node {repelled.node.name}, which costs a "
-        "second node. If the taint is temporary, add it to the NodePool's startupTaints; if it is permanent, add it "
-        "to the NodePool's taints"
+        f"the taint {format_taint(repelled.taint)} kept pods off their new node {repelled.node.name}, so those pods "
+        "need a second node. If the taint is temporary, add it to the NodePool's startupTaints; if it is permanent, "
+        "add it to the NodePool's taints"
     )
     kind = BackoffKind.UNDECLARED_TAINT
     joined_at = repelled.node.meta.created_at or cluster.snapshot.now

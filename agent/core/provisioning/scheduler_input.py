@@ -193,9 +193,12 @@ def _without_startup_taints(state_node: StateNode, starting_nodes: Collection[st
 def _expendable_pod_reasons(snapshot: Snapshot, pods: Iterable[Pod]) -> dict[PodKey, Reason]:
     """Return the pods whose priority is too low to launch a node for them, each with a reason that says so."""
     cutoff = snapshot.settings.expendable_pods_priority_cutoff
-    rule = f"no node is launched for pods whose priority is below {cutoff} (expendablePodsPriorityCutoff)"
+    rule = f"no node is launched for pods whose priority is below {cutoff} (the setting expendablePodsPriorityCutoff)"
     return {
-        pod.key: Reason("FailedScheduling", f"its priority is {pod.priority}, and {rule}; it waits for free capacity")
+        pod.key: Reason(
+            "FailedScheduling",
+            f"its priority is {pod.priority}, and {rule}; the pod waits for free capacity on existing nodes",
+        )
         for pod in pods
         if is_expendable(snapshot, pod)
     }

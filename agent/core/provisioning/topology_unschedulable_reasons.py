@@ -50,8 +50,8 @@ def explain_topology_failure(
     if host_affinities:
         selector_text = selectors.describe(host_affinities[0])
         return (
-            f"its affinity by {names.HOSTNAME} to pods with {selector_text}: no node that runs a matching pod has "
-            "capacity for this pod"
+            f"its podAffinity requires the same node as a pod with {selector_text}, but no node that runs a matching "
+            "pod has capacity for this pod"
         )
 
     if not rules.keys:
@@ -60,7 +60,10 @@ def explain_topology_failure(
     if not locations:
         return None
     if (key := _missing_topology_key(group, rules, locations)) is not None:
-        return f"no node on which it could run has the label {key}, which its affinity or topology spread needs"
+        return (
+            f"no node on which it could run has the label {key}, which is a topologyKey in the pod's affinity or "
+            "topologySpreadConstraints"
+        )
 
     min_pod_counts = rules.global_minimums()
     if any(rules.allows(location, min_pod_counts, waived_selectors) for location in locations):
@@ -103,7 +106,10 @@ def _describe_unmet_affinities(
                 continue  # ``explain_topology_failure`` has checked it
             pod_counts = topology.pod_counts[key, term.selector]
             if where := _describe_domains_without_pods(rules.keys.index(key), pod_counts, locations):
-                yield f"its affinity by {key} to pods with {selectors.describe(term.selector)}: none is {where}"
+                yield (
+                    f"its podAffinity requires the same {key} as a pod with {selectors.describe(term.selector)}, but "
+                    f"no such pod is {where}"
+                )
 
 
 def _describe_violated_anti_affinities(
@@ -122,7 +128,10 @@ def _describe_violated_anti_affinities(
         own_pod_counts.append(pod_counts)
         if occupied_domains := _describe_domains_with_pods(rules.keys.index(term.key), pod_counts, locations):
             selector_text = selectors.describe(term.selector)
-            yield f"its anti-affinity by {term.key} to pods with {selector_text}: there is one in {occupied_domains}"
+            yield (
+                f"its podAntiAffinity forbids the same {term.key} as a pod with {selector_text}, and there is such a "
+                f"pod in {occupied_domains}"
+            )
 
     # ``rules.anti_affinity`` also has the pod's own terms, with the same count objects as ``topology``. Those are
     # recognized by identity, because two terms may have equal counts.
@@ -130,11 +139,14 @@ def _describe_violated_anti_affinities(
         if any(pod_counts is own for own in own_pod_counts):
             continue
         if occupied_domains := _describe_domains_with_pods(key_index, pod_counts, locations):
-            yield f"anti-affinity of other pods by {rules.keys[key_index]} keeps it out of {occupied_domains}"
+            yield (
+                f"the podAntiAffinity of other pods (topologyKey {rules.keys[key_index]}) keeps this pod out of "
+                f"{occupied_domains}"
+            )
 
 
 def _describe_domains_without_pods(key_index: int, pod_counts: DomainCounts, locations: Sequence[NodeDomains]) -> str:
-    """Return the end of the message "none is ...", which says where no matching pod runs.
+    """Return the end of the message "no such pod is ...", which says where no matching pod runs.
 
     That is "where it could run" if no location has such a pod. Otherwise it is a phrase such as "in us-east-1a", or ""
     if only the nodes without the label lack one.
@@ -181,6 +193,6 @@ def _describe_exceeded_spreads(rules: TopologyRules, location: NodeDomains) -> I
             emptiest_domains = sorted(name for name, pod_count in pod_counts.items() if pod_count == min_pod_count)
             listed = ", ".join(emptiest_domains[:_MAX_LISTED_DOMAINS])
             yield (
-                f"{prefix} and {listed} has {min_pod_count}, where no node has capacity for the pod and none can be "
-                "launched"
+                f"{prefix} matching pods and {listed} only {min_pod_count}, but in {listed} no node has capacity for "
+                "the pod and none can be launched"
             )

@@ -76,8 +76,8 @@ def _without_pools(pod: Pod, pool_names: tuple[str, ...]) -> Pod:
 
 def _exclusion_reason(cluster: ClusterState, pod: Pod, worker: Node, pool: NodePool) -> Reason:
     cause = (
-        f"its workload reads {pod.read_only_host_path} on fixed worker {worker.name}, "
-        f"and the userData of EC2NodeClass {pool.node_class} does not mention that path"
+        f"its workload reads the hostPath {pod.read_only_host_path} on fixed worker {worker.name}, and the userData "
+        f"of EC2NodeClass {pool.node_class} does not mention that path"
     )
     advice = f"create the files in that userData; {other_source_advice(cluster, pod)}"
     message = f"{cause}, so a new node would lack those files; {advice}"

@@ -154,7 +154,7 @@ class SchedulingInput(msgspec.Struct, frozen=True):
             )
             return Reason("UnsupportedConstraint", f"its {RESOURCE_CLAIMS_FIELD} cannot be read at present; {advice}")
         fields = ", ".join(pod.unsupported)
-        message = f"Joinery does not support pods with {fields}, so no node is launched for it"
+        message = f"Joinery does not support pods with {fields}, so no node is launched for this pod"
         return Reason("UnsupportedConstraint", message)
 
 

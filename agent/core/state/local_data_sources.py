@@ -307,7 +307,12 @@ def _describe_record(record: Record, node: Node, unlocated: _UnlocatedVolumes) -
             description = f"{writer} wrote to {record.directory} on its disk"
             return LocalVolume(node_owner, description, advice="", directory=f"{record.directory} of {writer}")
         case kind if kind == ADOPTED_INSTANCE_RECORD:
-            return LocalVolume(node_owner, "it was adopted, and may have volumes that the backup lacks", advice="")
+            return LocalVolume(
+                node_owner,
+                "its instance was adopted, and may hold local volumes that the cluster no longer lists, for example "
+                "after an etcd restore",
+                advice="",
+            )
         case _:
             description = f"the annotation {names.OBSERVED_DATA} of its NodeClaim records data"
             return LocalVolume(node_owner, description, advice="")
@@ -324,5 +329,5 @@ def _advice_for_record(
     has_no_other_data = usage.locations_by_owner[record.owner] <= {record.directory}
     if record.kind == RecordKind.DIRECTORY and marks.can_mark(record.owner) and has_no_other_data:
         mark_workload = marks.marking_command(record.owner, record.directory)
-        return f"to allow the loss of this data on all nodes: {mark_workload}; or only on this one: {remove_records}"
+        return f"to allow the loss of this data on all nodes: {mark_workload}; or only on this node: {remove_records}"
     return f"to allow the permanent loss of this data: {remove_records}"

@@ -42,7 +42,10 @@ def check_gangs_can_start(gangs: Iterable[Gang], result: SchedulingResult) -> No
             continue
         schedulable_count = gang.count_placed(placed_or_delayed)
         if schedulable_count < gang.needed:
-            message = f"nodes are launched for gang {gang.name}, but only for {schedulable_count} of {gang.needed}"
+            message = (
+                f"nodes are launched for gang {gang.name}, but only for {schedulable_count} of {gang.needed} pods "
+                "that must start together"
+            )
             raise PlanInvalid(message, gang.pods)
 
 

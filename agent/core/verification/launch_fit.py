@@ -141,7 +141,9 @@ class _LaunchChecker:
 
         total_requests = Resources.total(map(requests_with_pod_slot, pods))
         if not total_requests.fits_in(shared.guaranteed_capacity):
-            raise PlanInvalid(f"launch {launch.id}: its pods do not fit on every one of its types")
+            raise PlanInvalid(
+                f"launch {launch.id}: its pods do not fit on every instance type that EC2 may choose for the node"
+            )
         self._check_planned_offering(launch, shared.model)
 
     def _shared_results(self, launch: Launch) -> _SharedResults:

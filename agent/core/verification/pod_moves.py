@@ -127,7 +127,10 @@ def check_replacements_cheaper(cluster: ClusterState, current_price: int, launch
     if worst_case_price >= current_price:
         current_usd = current_price / 1e9
         worst_case_usd = worst_case_price / 1e9
-        message = f"the replacements for nodes that cost ${current_usd:.4f}/h could cost ${worst_case_usd:.4f}/h"
+        message = (
+            f"the replacements for nodes that cost ${current_usd:.4f}/h could cost ${worst_case_usd:.4f}/h, which "
+            "saves nothing"
+        )
         raise PlanInvalid(message, pods)
 
 

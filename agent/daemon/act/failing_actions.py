@@ -173,7 +173,8 @@ def _advice(error: Exception) -> str:
         return "Joinery keeps trying; to test its AWS permissions: `joinery check`"
     if isinstance(error, KubeError):
         return (
-            "Joinery keeps trying; fix the cause that the error names, or test Joinery's permissions with joinery check"
+            "Joinery keeps trying; fix the cause that the error names, or test Joinery's Kubernetes permissions with "
+            "joinery check"
         )
     return (
         "if the error shows nothing that you can fix, this is a bug in Joinery; for the details: `journalctl -u "

@@ -285,7 +285,7 @@ def test_zone_name_matches_zone_id_only_if_nodeclass_status_maps_them(
     named = CLASS | {"metadata": {"name": "default"}}
     asked = [limited, web, named]
     refused = run("-f", "-", stdin=json.dumps({"kind": "List", "items": asked})).stdout
-    assert "the status of EC2NodeClass default, which maps zone names to zone IDs, is missing: " in refused
+    assert "cannot be matched to zone IDs, because the status of EC2NodeClass default is missing: " in refused
     assert "or add the status from:\n" in refused
     subnets = [{"id": "subnet-1", "zone": "us-east-1a", "zoneID": "use1-az4"}]
     asked[2] = named | {"status": {"subnets": subnets}}
@@ -603,7 +603,8 @@ def test_overlay_in_files_overrides_prices_and_conflict_is_noted(tmp_path: Path)
     assert [a["price"] for a in launches(planned(alone))] == [0.001]
     done = run(*world(tmp_path, pool(), pod("web"), overlay("flat", "0.001"), overlay("other", "0.002")))
     assert done.exit_code == 0
-    assert "note: NodeOverlay flat: it conflicts with NodeOverlay other, which has the same weight" in done.stderr
+    assert "note: NodeOverlay flat: it conflicts with NodeOverlay other: both set the " in done.stderr
+    assert "both have the same weight" in " ".join(done.stderr.split())
 
 
 def test_capacity_buffer_with_missing_pod_template_is_noted(tmp_path: Path) -> None:

@@ -73,7 +73,7 @@ def test_a_request_is_explained() -> None:
         ),
         (
             ("status", {"conditions": [{"type": "Accepted", "status": "True"}]}),
-            "Ignored, another autoscaler has handled it",
+            "Ignored, another autoscaler has handled this ProvisioningRequest",
         ),
     ],
 )

@@ -360,7 +360,7 @@ def test_no_node_is_launched_if_claim_for_all_devices_would_exceed_32_devices(
     templates = (template("t", gpus, *[adapters] * (not is_split)), template("efa", adapters))
     answer = plan(tmp_path, gpu_pool("g4dn", kind), *templates, worker)
     assert len(bought(answer)) == nodes
-    assert ("more than the 32 devices that Kubernetes allows" in refusals(answer)) == (not nodes)
+    assert ("Kubernetes allows at most 32 devices per ResourceClaim" in refusals(answer)) == (not nodes)
 
 
 def test_a_constraint_does_not_narrow_a_request_for_all_devices(tmp_path: Path) -> None:

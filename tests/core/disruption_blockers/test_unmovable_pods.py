@@ -16,7 +16,7 @@ def test_explain_gives_advice_for_a_pod_without_a_target_node() -> None:
     asked = world(there.pop("node"), **there)
     found = explain_node(asked, decide(asked), "workers-1")
     assert found is not None
-    assert "what would help pod default/es-0: copy its data first" in found.message
+    assert "what would help pod default/es-0: copy the volume's data first" in found.message
 
 
 def test_notice_comes_a_day_before_a_node_expires_with_a_pod_without_a_controller() -> None:

@@ -115,7 +115,10 @@ def test_container_oom_killed_twice_counts_for_the_nodes_remaining_memory_and_ge
     cluster = killed_twice()
     plan = decide(cluster)
     assert (bought(plan), evicted(plan)) == (["t3.medium"], [])
-    assert plan.launches[0].reason.message == "capacity for pod default/db-v1-0, which has run out of memory again"
+    assert (
+        plan.launches[0].reason.message
+        == "capacity for pod default/db-v1-0, which has run out of memory again on its current node"
+    )
     (listed, _) = find_low_requests(replace(cluster, in_process_state=plan.in_process_state))
     assert listed.used_mib > 2700
     assert f"default/db used {listed.used_mib}Mi and requests none, so set its memory request to " in message(cluster)

@@ -161,7 +161,7 @@ def test_unschedulable_reason_mentions_reservations_that_have_not_started(asks: 
     required = (Requirement(key, "In", (value,)),) if asks == "the pool" else ()
     waiting = pod(node_selector={key: value} if asks == "the pod" else {})
     [refusal] = decide(asked(MEDIUM, pods=(waiting,), pools=(pool(requirements=required),))).scheduling_failures
-    assert "has not started yet, pods that need it wait until it starts" in refusal.reasons[0][1].message
+    assert "has not started yet, pods that need it stay pending until its start time" in refusal.reasons[0][1].message
 
 
 def test_type_without_an_on_demand_price_can_be_launched_in_a_capacity_block() -> None:

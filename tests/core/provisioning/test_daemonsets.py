@@ -126,7 +126,10 @@ def test_min_values_that_no_launch_can_meet_are_the_reported_reason() -> None:
     diverse = pool(requirements=(Requirement(names.ZONE, "Exists", min_values=2),))
     plan = decide(snapshot(pods=(pod(cpu="3500m"),), pools=(diverse,), daemonsets=(log(zone=ZONE_A),)))
     assert plan.launches == ()
-    assert "requires 2 values of topology.kubernetes.io/zone" in plan.scheduling_failures[0].reasons[0][1].message
+    assert (
+        "requires 2 different values of topology.kubernetes.io/zone"
+        in plan.scheduling_failures[0].reasons[0][1].message
+    )
 
 
 def test_recently_rejected_offering_is_no_fallback_if_the_pods_would_not_fit_on_it() -> None:
@@ -197,7 +200,7 @@ def test_verifier_rejects_a_launch_that_allows_a_zone_where_the_daemonset_does_n
     draft = msgspec.structs.replace(launch.draft, requirements=rest)
     spoilt = msgspec.structs.replace(found, launches=(msgspec.structs.replace(launch, draft=draft),))
     assert spoilt.placements == (Placement(PodKey("default/web"), launch=0),)
-    with pytest.raises(PlanInvalid, match="do not fit on every one of its types"):
+    with pytest.raises(PlanInvalid, match="do not fit on every instance type that EC2 may choose"):
         verify(asked, spoilt)
 
 

@@ -216,7 +216,7 @@ def test_conflict_at_equal_weight_disables_the_alphabetically_first_overlay() ->
         (notice,) = [n for n in plan.notices if n.kind == "NodeOverlay"]
         assert notice.name == "a"
         assert (
-            "it conflicts with NodeOverlay b, which has the same weight, over the price of t3.medium"
+            "it conflicts with NodeOverlay b: both set the price of t3.medium, and both have the same weight"
             in notice.reason.message
         )
         assert prices(applied(*order), "t3.large") == [104_000_000] * 2
@@ -267,9 +267,10 @@ def test_applied_overlay_is_ready() -> None:
 def test_condition_of_a_conflicting_overlay_names_the_other_overlay() -> None:
     found = written(overlay("a", price_nano_usd=CENT), overlay("b", price_nano_usd=2 * CENT))
     assert said(found["a"]) == [("ValidationSucceeded", "False", "Conflict"), ("Ready", "False", "Conflict")]
-    assert {c.message.partition(" over ")[0] for c in found["a"]} == {
-        "it conflicts with NodeOverlay b, which has the same weight,"
+    assert {c.message.partition(" the price of ")[0] for c in found["a"]} == {
+        "it conflicts with NodeOverlay b: both set"
     }
+    assert all("both have the same weight" in c.message for c in found["a"])
     assert said(found["b"])[1] == ("Ready", "True", "Ready")
 
 

@@ -72,7 +72,7 @@ def test_a_spread_group_gets_seven_nodes_in_each_zone_and_no_more_in_the_next_de
         ZONE_C: 7,
     }
     assert len(plan.scheduling_failures) == 4
-    assert "holds 7 instances in each zone" in plan.scheduling_failures[0].reasons[0][1].message
+    assert "only 7 instances in each zone" in plan.scheduling_failures[0].reasons[0][1].message
     claims = tuple(launch.draft.to_nodeclaim(NOW) for launch in plan.launches)
     assert decide(msgspec.structs.replace(asked, claims=claims)).launches == ()
 
@@ -85,7 +85,7 @@ def test_pools_share_their_spread_group() -> None:
 def test_static_pool_gets_a_notice_when_its_spread_group_is_full() -> None:
     plan = decide(in_group("spread", pools=(pool(replicas=16),)))
     assert len(plan.launches) == 14
-    assert any("holds 7 instances in each zone" in notice.reason.message for notice in plan.notices)
+    assert any("only 7 instances in each zone" in notice.reason.message for notice in plan.notices)
 
 
 def test_partition_group_has_no_instance_limit() -> None:

@@ -485,7 +485,7 @@ def test_launch_lists_at_least_min_values_instance_types() -> None:
     large = pod(memory="6Gi")
     plan = decide(snapshot(pods=(large,), pools=(pool(requirements=(diverse(3),)),)))
     assert plan.launches == ()
-    assert "requires 3 values of node.kubernetes.io/instance-type (minValues)" in why(plan)
+    assert "requires 3 different values of node.kubernetes.io/instance-type (minValues)" in why(plan)
 
 
 def test_a_price_cap_that_leaves_too_few_types_is_named() -> None:

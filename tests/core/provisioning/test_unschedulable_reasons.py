@@ -124,7 +124,8 @@ def test_advice_does_not_suggest_removing_a_volumes_requirement_from_the_pod() -
     there = {"volume_terms": ((Requirement(names.ZONE, "In", (ZONE_C,)),),), "claims": ("data",)}
     data = "its volume (PersistentVolumeClaim data)"
     assert why(pod(**there), requiring((names.ZONE, "In", (ZONE_A,)))).endswith(
-        f"; {data} can only be used there; allow that location in the NodePool and in the subnets of its EC2NodeClass"
+        f"; {data} can only be used in that location; allow the location in the NodePool's requirements "
+        "and in the subnets of its EC2NodeClass"
     )
     assert why(pod(**there, node_selector={names.ARCH: "arm64"})).endswith(
         f"; {data} needs topology.kubernetes.io/zone={ZONE_C}: remove kubernetes.io/arch=arm64 from the pod"
@@ -156,18 +157,21 @@ def test_affinity_rules_are_named_only_where_they_prevent_scheduling() -> None:
     zone = names.ZONE
     apart = app(3, anti_affinity=(term(),))
     (sentence,) = {neighbours.why(neighbours.planned(*apart, *app(1, "last", labels={"app": "web"})))}
-    assert sentence.startswith(f"anti-affinity of other pods by {zone} keeps it out of ")
+    assert sentence.startswith(f"the podAntiAffinity of other pods (topologyKey {zone}) keeps this pod out of ")
     alone = neighbours.planned(*app(1, "alone", affinity=(term(),), anti_affinity=(term(app="nobody"),)))
-    assert neighbours.why(alone) == f"its affinity by {zone} to pods with app=web: none is where it could run"
+    assert neighbours.why(alone) == (
+        f"its podAffinity requires the same {zone} as a pod with app=web, but no such pod is where it could run"
+    )
     both = app(3, affinity=(term(),), anti_affinity=(term(app="db"),))
     there, bound = neighbours.fixed("n", ZONE_A), (neighbours.running("n"), neighbours.running("n", "db"))
     kept_out = neighbours.planned(*both, nodes=(there,), bound=bound)
     assert neighbours.why(kept_out) == (
-        f"its affinity by {zone} to pods with app=web: none is in {neighbours.ZONE_B}, {ZONE_C}; "
-        f"its anti-affinity by {zone} to pods with app=db: there is one in {ZONE_A}"
+        f"its podAffinity requires the same {zone} as a pod with app=web, "
+        f"but no such pod is in {neighbours.ZONE_B}, {ZONE_C}; "
+        f"its podAntiAffinity forbids the same {zone} as a pod with app=db, and there is such a pod in {ZONE_A}"
     )
     uneven = app(2, spread=(spread(honor_affinity=False),), node_selector={zone: str(ZONE_A)})
-    assert "anti-affinity" not in neighbours.why(neighbours.planned(*uneven))
+    assert "podAntiAffinity" not in neighbours.why(neighbours.planned(*uneven))
 
 
 def test_pool_requirement_that_no_type_meets_is_reported_with_the_available_values() -> None:
@@ -188,7 +192,7 @@ def test_two_requirements_of_a_pool_that_no_type_meets_together_are_named_as_a_p
 def test_types_that_cannot_be_launched_are_reported_as_unavailable() -> None:
     small = instance_type("small", 2, 4, 0.05)
     gone = tuple(msgspec.structs.replace(offering, available=False) for offering in small.offerings)
-    none = "1 type → 0 that can be launched; none of them can be launched at the moment"
+    none = "1 type → 0 that can be launched; none of these instance types can be launched at the moment"
     assert why(pod(), types=(msgspec.structs.replace(small, offerings=gone),)) == none
     assert why(pod(), types=(msgspec.structs.replace(small, overhead=Resources(9000)),)) == none
 
@@ -196,7 +200,8 @@ def test_types_that_cannot_be_launched_are_reported_as_unavailable() -> None:
 def test_daemonsets_that_fit_no_type_are_reported_as_the_reason() -> None:
     agent = DaemonSet(Meta("agent", namespace="kube-system"), pod(requests=Resources(64_000, GIB, 1)))
     assert why(pod(), daemonsets=(agent,)) == (
-        "3 types → 0 with capacity for the DaemonSets that would run there; allow larger types"
+        "3 types → 0 with capacity for the DaemonSets that would run there; "
+        "allow larger types in the NodePool's requirements"
     )
 
 
@@ -207,13 +212,13 @@ def test_conflict_between_pod_and_pool_is_reported_with_the_pools_requirement() 
         "kubernetes.io/arch=amd64; remove kubernetes.io/arch=arm64 from the pod, or allow it in the NodePool"
     )
     assert why(pod(node_selector={names.INSTANCE_TYPE: "arm"}), amd) == (
-        "3 types → 2 allowed by the NodePool → 0 with node.kubernetes.io/instance-type=arm; no type has both this "
-        "label and the NodePool's kubernetes.io/arch=amd64; "
+        "3 types → 2 allowed by the NodePool → 0 with node.kubernetes.io/instance-type=arm; no type matches both "
+        "this requirement of the pod and the NodePool's kubernetes.io/arch=amd64; "
         "remove this requirement from the pod, or relax the NodePool's requirements"
     )
     assert why(pod(requests=Resources(1000, GIB, 1, 0, ((GPU, 1),))), requiring((names.ZONE, "In", (ZONE_A,)))) == (
         "3 types → 2 allowed by the NodePool → 0 with nvidia.com/gpu ≥ 1 free for pods; types with the NodePool's "
-        "topology.kubernetes.io/zone=ap-northeast-2a have none: request less, or relax the NodePool"
+        "topology.kubernetes.io/zone=ap-northeast-2a have none: request less, or relax the NodePool's requirements"
     )
 
 
@@ -244,7 +249,7 @@ def test_resource_that_no_type_has_gets_the_advice_to_use_a_node_overlay() -> No
     assert why(pod(requests=Resources(1000, GIB, 1, 0, (("example.com/fpga", 1),)))) == (
         "3 types → 0 with example.com/fpga ≥ 1 free for pods; "
         "no instance type is known to have example.com/fpga; "
-        "if some have it, declare it in a NodeOverlay (spec.capacity)"
+        "if some types do have this resource, declare it in a NodeOverlay (spec.capacity)"
     )
 
 
@@ -259,7 +264,7 @@ def test_limit_reason_names_the_planned_usage_and_the_smallest_type_that_fits_th
     )
     packed = schedule(asked)
     told = {refusal.pod: refusal.reasons[0][1].message for refusal in packed.failures}
-    refused = "NodePool workers uses cpu 2 of its limit 9, and the remainder is too small even for gpu"
+    refused = "NodePool workers uses 2 of its cpu limit of 9, and the remainder is too small even for gpu"
     assert told == {
         "default/big-1": f"{refused}; raise spec.limits or remove nodes",
         "default/big-2": f"{refused}; raise spec.limits or remove nodes",

@@ -276,7 +276,7 @@ def test_pods_with_zonal_self_affinity_get_the_zone_that_all_of_them_can_use() -
 def test_pod_with_affinity_to_a_missing_pod_is_unschedulable() -> None:
     plan = planned(*app(1, affinity=(term(app="db"),)))
     assert refused(plan) == ["web-0"]
-    assert "affinity" in why(plan)
+    assert "podAffinity" in why(plan)
 
 
 def test_unlike_karpenter_self_affinity_starts_no_second_group_if_one_runs_elsewhere() -> None:
@@ -348,7 +348,7 @@ def test_zonal_anti_affinity_places_one_pod_in_each_zone_in_one_pass() -> None:
     plan = planned(*pods)
     assert domains(question(*pods), plan) == dict.fromkeys(ZONES, 1)
     assert refused(plan) == ["web-3"]
-    assert "anti-affinity" in why(plan)
+    assert "podAntiAffinity" in why(plan)
 
 
 def test_anti_affinity_by_host_gets_each_pod_its_own_node() -> None:
@@ -447,9 +447,15 @@ def test_the_ports_of_a_daemonset_count_on_new_nodes() -> None:
             ),
         ),
         (app(4, spread=(spread(min_domains=4),)), ("minDomains", "3 domains of the 4")),
-        (app(4, anti_affinity=(term(),)), ("anti-affinity by topology.kubernetes.io/zone to pods with app=web",)),
-        (app(1, affinity=(term(app="db"),)), ("affinity by topology.kubernetes.io/zone to pods with app=db",)),
-        (app(1, affinity=(term(HOST, app="db"),)), ("affinity by kubernetes.io/hostname to pods with app=db",)),
+        (
+            app(4, anti_affinity=(term(),)),
+            ("podAntiAffinity forbids the same topology.kubernetes.io/zone as a pod with app=web",),
+        ),
+        (
+            app(1, affinity=(term(app="db"),)),
+            ("podAffinity requires the same topology.kubernetes.io/zone as a pod with app=db",),
+        ),
+        (app(1, affinity=(term(HOST, app="db"),)), ("podAffinity requires the same node as a pod with app=db",)),
     ],
 )
 def test_unschedulable_reason_names_the_topology_constraint_and_the_domain(

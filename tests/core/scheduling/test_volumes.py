@@ -105,7 +105,7 @@ def test_pod_with_missing_pvc_is_unschedulable() -> None:
         ),
         (
             {"volume_claims": (unbound("data"),), "storage_classes": (late(late=False),)},
-            "StorageClass gp3 binds immediately; the PVC's Events",
+            "StorageClass gp3 has volumeBindingMode Immediate, so a new node would not help; the PVC's Events",
         ),
         (
             {

@@ -46,8 +46,12 @@ BROKEN: tuple[tuple[str, SchedulingInput, dict[str, str]], ...] = (
         asked(*app(1), bound=(running("n-b", "db", anti_affinity=(term(),)),)),
         {"web_0": "n-b"},
     ),
-    ("affinity to", asked(*app(2, affinity=(term(),))), {"web_0": "n-a", "web_1": "n-b"}),
-    ("affinity to", asked(*app(1, affinity=(term(app="db"),)), bound=(running("n-b", "db"),)), {"web_0": "n-a"}),
+    ("matches its podAffinity", asked(*app(2, affinity=(term(),))), {"web_0": "n-a", "web_1": "n-b"}),
+    (
+        "matches its podAffinity",
+        asked(*app(1, affinity=(term(app="db"),)), bound=(running("n-b", "db"),)),
+        {"web_0": "n-a"},
+    ),
     ("host port 80", asked(*app(2, host_ports=(HostPort(80),))), {"web_0": "n-a", "web_1": "n-a"}),
     (
         "host port 80",
