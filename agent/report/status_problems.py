@@ -99,7 +99,7 @@ def find_stalled_daemon_problem(daemon: DaemonStatus) -> Problem | None:
     if daemon.stuck:
         code = "LoopStuck"
         title = f"the daemon is stuck: {daemon.stuck}"
-        consequence = "it is about to exit; if it runs under systemd, it is restarted"
+        consequence = "the daemon is about to exit; if it runs as a systemd service, systemd restarts it"
     elif daemon.cycle_age_seconds > STUCK_SECONDS:
         code = "LoopStuck"
         title = f"the daemon has not finished a cycle for {daemon.cycle_age_seconds:.0f} s"

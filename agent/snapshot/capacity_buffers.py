@@ -144,7 +144,8 @@ def _resolve_buffer(buffer: CapacityBuffer, spec: CapacityBufferSpec, find: Find
     template = mapping_field(template_parent, "template")
     if not template:
         raise UnresolvedBuffer(
-            RESOLUTION_FAILED, f"{reference} has no pod or pod template to derive its pods' spec from"
+            RESOLUTION_FAILED,
+            (f"{reference} has no pod or pod template, so Joinery cannot tell how much capacity to reserve"),
         )
 
     try:

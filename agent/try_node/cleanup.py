@@ -142,7 +142,8 @@ class TrialCleanup:
         """Terminate the instances, unless another workload's pod runs on the node."""
         if pod := self._find_other_workloads_pod():
             return self._still_running(
-                f"pod {pod} tolerates the test node's taint and runs there; the daemon drains the node first"
+                f"pod {pod} tolerates the test node's taint and runs on that node, so this command leaves it to the "
+                "daemon to drain and terminate the node"
             )
         for instance in running:
             self._ec2.terminate(instance.id)
@@ -202,8 +203,9 @@ class TrialCleanup:
             subject = f"an instance named {self._claim_name}"
             method = "in the EC2 console"
         advice = (
-            "make sure that the instance is terminated. A running daemon keeps trying to terminate it, and lists it "
-            f"here: `joinery nodes`; or terminate it {method}"
+            "make sure that the instance is terminated. If the Joinery daemon is running, it keeps trying to "
+            "terminate the instance; to see whether the instance is still listed: `joinery nodes`; or terminate it "
+            f"{method}"
         )
         message = f"{subject} may still be running: {cause}"
         return CleanupResult(message, StepFailure(message, advice))

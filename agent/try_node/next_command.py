@@ -30,7 +30,8 @@ def suggest_next_command(snapshot: Snapshot, pool: NodePool, *, checks_passed: b
     # Protected mode restricts a pool's launches after its nodes have failed to join.
     if protected_mode_of(ClusterState.of(snapshot), pool) is not None:
         return (
-            "The NodePool is still in protected mode. Next, to resume normal launches: "
+            "The NodePool is still in protected mode, which restricts launches after nodes fail to join. Next, to "
+            "resume normal launches: "
             f"`joinery resume {shell_quote(pool.name)}`"
         )
     if not checks_passed:

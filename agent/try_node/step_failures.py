@@ -37,17 +37,18 @@ _SIGNATURE_ERROR: Final = re.compile(r"(signing key|signature) of a package sour
 _CHECK_ADVICE: Final = "look for missing permissions and exhausted quotas: `joinery check`"
 _JOURNAL_ADVICE: Final = "to see what the daemon did: `journalctl -u joinery`"
 _INTERNET_ADVICE: Final = (
-    "check that the subnet reaches the package sources through a NAT gateway or a public IP, or set packageMirror or "
-    "httpsProxy in the settings"
+    "check that the node's subnet can reach the package repositories through a NAT gateway or a public IP, or set "
+    "packageMirror or httpsProxy in Joinery's settings (agent.yaml)"
 )
 _JOIN_ADVICE: Final = (
-    "check that nodes resolve the API server's name and can reach its port, then run: `joinery check`, and: "
-    "`joinery token verify`"
+    "check that nodes resolve the API server's name and can reach its port, then check the installation: "
+    "`joinery check`; to test the bootstrap token: `joinery token verify`"
 )
 _AMI_ADVICE: Final = "check that the EC2NodeClass's amiFamily matches its image"
 _SIGNATURE_ADVICE: Final = (
-    "renew the package repository's signing key in your image or script, or set packageKey in the settings; Debian "
-    "13 rejects the signatures of old Kubernetes versions, which debian@12 accepts"
+    "renew the package repository's signing key in your AMI or userData, or set packageKey in Joinery's settings "
+    "(agent.yaml); if the node runs Debian 13, which rejects the package signatures of old Kubernetes versions, use "
+    "the AMI alias debian@12 instead"
 )
 _ADVICE_BY_PHASE: Final = {
     "identity": "check spec.metadataOptions of the EC2NodeClass: the boot script needs the instance metadata service",
@@ -60,9 +61,15 @@ _ADVICE_BY_PHASE: Final = {
         "and that the subnet reaches SSM; to see whether a token is published: `joinery token verify`"
     ),
     "certificate": f"{_JOIN_ADVICE}; nodes must also reach SSM",
-    "user-script": "fix spec.userData of the EC2NodeClass; the console output above shows that script's last lines",
+    "user-script": (
+        "fix the script in spec.userData of the EC2NodeClass; the console output above shows the last lines that the "
+        "script printed"
+    ),
     "join": _JOIN_ADVICE,
-    "joined": "check that the node's name follows the nodeName setting, and look at the Events of the nodes",
+    "joined": (
+        "check that the kubelet registers under the name that Joinery's nodeName setting (agent.yaml) specifies, and "
+        "look for registration errors in the cluster's Node Events"
+    ),
 }
 """Advice for a boot script that has failed or hangs, by its last phase. Any other phase gets ``_AMI_ADVICE``."""
 
@@ -98,7 +105,7 @@ def explain_failure(step: str, state: ObservedState) -> StepFailure:
         advice = (
             "try again; if you did not delete the pod, look for a controller that removes pods from Joinery's namespace"
         )
-        return StepFailure("the pod was deleted before the test had ended", advice)
+        return StepFailure("the test pod was deleted before the test finished", advice)
     if step == "pod" or state.pod_error:
         return _explain_pod_not_started(state)
     if step == "daemonsets":
@@ -129,7 +136,10 @@ def _explain_not_launched(state: ObservedState) -> StepFailure:
         )
         return StepFailure(f"the instance would exceed the account's quota: {message}", advice)
     if event.get("reason") == "InsufficientCapacityError":
-        advice = f"try again, which uses the next cheapest instance; if it keeps failing, {_CHECK_ADVICE}"
+        advice = (
+            "try again, and Joinery picks the cheapest instance type and zone that is still available; if it keeps "
+            f"failing, {_CHECK_ADVICE}"
+        )
         return StepFailure(f"EC2 cannot provide this instance to this account now: {message}", advice)
     return StepFailure(f"EC2 rejected the launch: {message}", _CHECK_ADVICE)
 
@@ -167,7 +177,7 @@ def _explain_not_joined(state: ObservedState) -> StepFailure:
             f"its console only up to phase {progress.phase}" if progress.phase else "no output of its boot script yet"
         )
         advice = (
-            "wait a few minutes for EC2 to post the console, then read it: "
+            "wait a few minutes for EC2 to publish the instance's console output, then read it: "
             f"`joinery logs {shell_quote(state.instance_id)}`"
         )
         return StepFailure(f"{subject} has not joined; EC2 shows {shown}", advice)
@@ -198,16 +208,24 @@ def _explain_node_not_ready(state: ObservedState) -> StepFailure:
 
     if lacks_internal_ip(state):
         cause = "the node has no InternalIP address, so kubectl logs and exec cannot reach its pods"
-        return StepFailure(cause, "check that --node-ip in the image and in spec.userData is the instance's own IP")
+        return StepFailure(
+            cause,
+            "if the AMI or the EC2NodeClass's spec.userData sets the kubelet flag --node-ip, check that its value is "
+            "the instance's own IP address",
+        )
     return StepFailure(
-        "the node does not report all resources that its DaemonSets request", "check the node's device plugins"
+        "the node does not report a resource that it should have, such as a GPU",
+        "check that the device plugin or DRA driver for that resource runs on new nodes",
     )
 
 
 def _explain_pod_not_started(state: ObservedState) -> StepFailure:
     """Return the failure for a pod that the API server has rejected, or for a test pod that has not started."""
     if state.pod_error:
-        advice = "allow pods in Joinery's namespace, or specify an image that your policies allow with --image"
+        advice = (
+            "change your admission policies or quotas to allow the test pod in Joinery's namespace; if only its "
+            "image was rejected, pass an allowed busybox image with --image"
+        )
         return StepFailure(f"the API server rejected the pod: {state.pod_error}", advice)
 
     waiting_states = _waiting_states(container_statuses(state.pod))
@@ -218,9 +236,15 @@ def _explain_pod_not_started(state: ObservedState) -> StepFailure:
 
     has_image_error = any("Image" in waiting.get("reason", "") for waiting in waiting_states)  # such as ErrImagePull
     if has_image_error:
-        advice = "check that nodes reach the registry, or specify a busybox image that they can pull with --image"
+        advice = (
+            "check that new nodes can reach the registry of the test pod's image, or use --image to specify a "
+            "busybox image that they can pull"
+        )
     else:
-        advice = "check the pod network, and that containerd and the kubelet of the image use the same cgroup driver"
+        advice = (
+            "check that the CNI plugin works on the new node, and that containerd and the kubelet in the AMI use the "
+            "same cgroup driver"
+        )
     return StepFailure(f"the pod has not started: {cause}", advice)
 
 
@@ -235,8 +259,8 @@ def _explain_daemonset_not_ready(state: ObservedState) -> StepFailure:
 
     namespace, _, name = qualified_name.partition("/")
     advice = (
-        "compare the EC2NodeClass with your workers: `joinery check`; look at the DaemonSet: "
-        f"`kubectl describe ds -n {shell_quote(namespace)} {shell_quote(name)}`"
+        "look for differences between the EC2NodeClass and your existing worker nodes: `joinery check`; look at the "
+        f"DaemonSet: `kubectl describe ds -n {shell_quote(namespace)} {shell_quote(name)}`"
     )
     return StepFailure(f"DaemonSet {qualified_name} is not ready on the node{others}: {cause}", advice)
 
@@ -245,15 +269,21 @@ def _explain_api_server_not_reached(step: str, state: ObservedState) -> StepFail
     """Return the failure for a test pod that cannot reach the API server. ``step`` is "service" or "dns"."""
     probe_error = _last_probe_error(state, container=step)
     if step == "service":
-        advice = "check that kube-proxy runs on new nodes, and that the security groups let them reach the API server"
+        advice = (
+            "check that kube-proxy runs on new nodes, and that the security groups allow new nodes to reach the API "
+            "server"
+        )
         return StepFailure(
-            f"the pod does not reach the API server at the address of its Service: {probe_error}", advice
+            f"the test pod cannot reach the API server at the ClusterIP of the kubernetes Service: {probe_error}",
+            advice,
         )
     advice = (
-        "check that CoreDNS runs, and that pods reach it across nodes: the security groups must let the pod network's "
-        "traffic pass between old and new nodes"
+        "check that CoreDNS is running, and that the security groups allow pod network traffic between existing "
+        "nodes and new nodes"
     )
-    return StepFailure(f"the pod reaches the API server by address, but not by name: {probe_error}", advice)
+    return StepFailure(
+        f"the test pod can reach the API server by IP address, but not by DNS name: {probe_error}", advice
+    )
 
 
 def _explain_peer_failure(state: ObservedState) -> StepFailure:
@@ -262,19 +292,20 @@ def _explain_peer_failure(state: ObservedState) -> StepFailure:
     if not any(is_running(status) for status in container_statuses(state.peer_pod)):
         cause = _kubelet_explanation(state.peer_pod) or "the kubelet reports no reason"
         advice = (
-            "the new node is not the cause; check that the other node has capacity for a pod and can pull the test "
-            "pod's image (--image)"
+            f"the new node is not the cause; check that node {targets.peer} has capacity for a pod and can pull the "
+            "test pod's image (--image)"
         )
         return StepFailure(f"the pod on node {targets.peer} has not started: {cause}", advice)
 
     probe_error = _last_probe_error(state, container="peer")
-    advice = "check that the security groups let the pod network's traffic pass between old and new nodes"
+    advice = "check that the security groups allow pod network traffic between existing nodes and new nodes"
     if targets.is_peer_in_subnet:
         advice = (
-            "if the pod network does not encapsulate traffic within a subnet, set spec.sourceDestCheck: false in the "
-            f"EC2NodeClass; otherwise {advice}"
+            "if your CNI plugin sends pod traffic unencapsulated within a subnet (as Calico's CrossSubnet mode "
+            "does), EC2 drops that traffic, so set spec.sourceDestCheck: false in the EC2NodeClass; "
+            f"otherwise {advice}"
         )
-    return StepFailure(f"a pod on node {targets.peer} does not reach the pod on the new node: {probe_error}", advice)
+    return StepFailure(f"a pod on node {targets.peer} cannot reach the test pod on the new node: {probe_error}", advice)
 
 
 def _explain_image_not_pulled(state: ObservedState) -> StepFailure:
@@ -285,7 +316,7 @@ def _explain_image_not_pulled(state: ObservedState) -> StepFailure:
             "see: `joinery check`"
         )
     else:
-        advice = "check that nodes reach the image's registry, or specify another image with --pull"
+        advice = "check that new nodes can reach the image's registry, or use --pull to test another image"
     cause = _kubelet_explanation(state.pull_pod) or "the pull is taking too long"
     return StepFailure(f"the node has not pulled {image}: {cause}", advice)
 

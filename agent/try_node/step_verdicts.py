@@ -185,14 +185,16 @@ def success_message(step: str, state: ObservedState) -> str:
         if targets.untolerating_daemonset_count
         else ""
     )
-    subnet_note = "in its subnet" if targets.is_peer_in_subnet else "though no node in its subnet was found to test"
+    subnet_note = (
+        "in its subnet" if targets.is_peer_in_subnet else "but no node in the same subnet was found to test with"
+    )
 
     if step == "peer" and not targets.peer:
         return "not tested: the cluster has no other node"
     if step == "pull" and not targets.image:
         return (
-            "not tested: no pod has an image that this node could pull without imagePullSecrets; specify one with "
-            "--pull"
+            "not tested: no pod has an image that this node could pull without imagePullSecrets; to test image "
+            "pulls, specify an image with --pull"
         )
     messages = {
         "request": f"EC2 has launched {state.instance_id} from {claim.image_id if claim is not None else ''}",
@@ -202,8 +204,8 @@ def success_message(step: str, state: ObservedState) -> str:
         "ready": f"the node is Ready{version_note}",
         "pod": "a pod runs on it",
         "daemonsets": f"{pluralize(len(targets.daemonsets), 'DaemonSet')} ready on it{taint_note}",
-        "service": "the pod reaches the API server at the address of its Service",
-        "dns": "the pod finds the API server by name, and reaches it",
+        "service": "the pod reaches the API server at its Service's ClusterIP",
+        "dns": "the pod reaches the API server by its DNS name",
         "peer": f"the pod communicates with a pod on node {targets.peer}, {subnet_note}",
         "pull": f"the node pulls {targets.image}",
     }

@@ -21,7 +21,7 @@ from tests.manifests.cases import CLASS, POOL, changed
 
 OF_OTHER_PROGRAMS = {"postgresql.cnpg.io/v1", "kustomize.toolkit.fluxcd.io/v1"}
 """Joinery has no reader for these, so only their syntax is checked."""
-TOLD_ON_THE_PAGE = ("AWS charges $2 per hour", "use the node's IAM role", "as its driver installs it")
+TOLD_ON_THE_PAGE = ("AWS charges $2 per hour", "use the node's IAM role", "that the DRA driver installs")
 """Notes about examples whose pages say the same."""
 
 

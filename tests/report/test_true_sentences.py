@@ -63,8 +63,8 @@ def test_try_names_pending_instance_or_deleted_pod_as_the_cause() -> None:
     )
     deleted = step_verdicts.ObservedState(LAUNCHED, pod={"metadata": {}}, pod_gone=True)
     assert step_verdicts.has_failed_permanently(deleted)
-    assert {step_failures.explain_failure(step, deleted).cause[:19] for step in ("pod", "dns")} == {
-        "the pod was deleted"
+    assert {step_failures.explain_failure(step, deleted).cause[:24] for step in ("pod", "dns")} == {
+        "the test pod was deleted"
     }
 
 

@@ -86,7 +86,9 @@ def _launch_lines(periods: tuple[DryRunPeriod, ...]) -> list[str]:
         )
 
     peak_per_month = nano_usd_to_dollars(peak_nano_usd_per_hour) * HOURS_PER_MONTH
-    lines.append(f"  Running the peak number of each type all the time would cost ${peak_per_month:.2f} a month.")
+    lines.append(
+        f"  Keeping the peak number of nodes of each instance type running would cost ${peak_per_month:.2f} a month."
+    )
     lines.append("  Booting, consolidateAfter and draining add a few minutes for each node.")
     return lines
 

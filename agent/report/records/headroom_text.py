@@ -60,7 +60,8 @@ def format_headroom_lines(baseline: ReplayResult, proposals: Sequence[HeadroomPr
     yield format_replay_heading(baseline)
     if not baseline.arrivals:
         yield (
-            f"  No pod arrived after the first {format_duration(WARM_UP.total_seconds())}, so no headroom is proposed."
+            "  No headroom is proposed, because no pod was created after the first "
+            f"{format_duration(WARM_UP.total_seconds())} of this period. Try a longer period with --since."
         )
         return
 
@@ -72,7 +73,10 @@ def format_headroom_lines(baseline: ReplayResult, proposals: Sequence[HeadroomPr
     never_scheduled = sum(1 for arrival in baseline.arrivals if arrival.pool is None)
     if never_scheduled:
         pods = pluralize(never_scheduled, "pod")
-        yield f"  {pods} got no node at all, which headroom does not change; see `joinery pending`."
+        yield (
+            f"  {pods} got no node at all in this replay, so headroom would not help; to see why pods are pending "
+            "now: `joinery pending`."
+        )
 
     if not proposals:
         yield "Pods rarely wait for a new node in any NodePool, so no headroom is proposed."
@@ -85,7 +89,7 @@ def format_headroom_lines(baseline: ReplayResult, proposals: Sequence[HeadroomPr
 
     covers_about_a_week = baseline.ended - baseline.began >= 6 * DAY
     if not covers_about_a_week:
-        yield "\nThe costs assume that the whole month is like this period. A week (--since 168h) is more accurate."
+        yield "\nMonthly costs are extrapolated from this period. For a better estimate, replay a week: --since 168h"
 
 
 def _trial_table(baseline: ReplayResult, proposal: HeadroomProposal) -> Iterator[str]:

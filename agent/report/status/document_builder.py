@@ -254,7 +254,7 @@ def _remarks_on_reserved_capacity(cluster: ClusterState, plan: Plan) -> dict[str
         targets_and_pods += [(claim.node_name, pod_key) for pod_key in pods_launched_for(claim)]
     targets_and_pods += [(placement.node, placement.pod) for placement in plan.placements]
     return {
-        target: f"it has capacity reserved for pod {pod_key} of node {source_node_by_pod[pod_key]}"
+        target: f"it has capacity reserved for pod {pod_key}, which is moving from node {source_node_by_pod[pod_key]}"
         for target, pod_key in targets_and_pods
         if target is not None and target not in disrupted_nodes and pod_key in source_node_by_pod
     }

@@ -55,7 +55,7 @@ def parse_label_selector(text: str) -> LabelMatcher:
     while position <= len(text):  # <=, so that an empty text or a trailing comma is an error
         term = _SELECTOR_TERM.match(text, position)
         if term is None or (term.end() < len(text) and text[term.end()] != ","):
-            raise ValueError(f'"{text}" is not a label selector such as pool=a,zone!=b or "pool in (a, b)"')
+            raise ValueError(f'"{text}" is not a label selector; use a form such as pool=a,zone!=b or "pool in (a, b)"')
         matchers.append(_term_matcher(term))
         position = term.end() + 1
     return lambda labels: all(matches(labels) for matches in matchers)

@@ -163,7 +163,9 @@ def _pod_state(decisions: _Decisions, pod: Pod) -> _PodState:
     if not is_pending(pod):
         return _PodState("Waiting", "it is being scheduled, or has a scheduling gate")
     if pod.key in decisions.preempting_pods:
-        return _PodState("Placed", f"the scheduler is preempting pods on node {pod.nominated_node} for it")
+        return _PodState(
+            "Placed", (f"the scheduler is preempting other pods on node {pod.nominated_node} to make room for this pod")
+        )
     return _PodState("Waiting", _why_undecided(decisions))
 
 

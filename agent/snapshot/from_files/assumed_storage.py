@@ -15,7 +15,7 @@ from agent.model.kubernetes import Meta, Pod
 from agent.model.volumes import PersistentVolumeClaim, StorageClass
 
 _EBS_DRIVER: Final = "ebs.csi.aws.com"
-_ASSUMPTION: Final = "new EBS volumes in the zones of their pods are assumed"
+_ASSUMPTION: Final = "the plan assumes that each pod gets a new EBS volume in its own zone"
 
 # The two special values of ``PersistentVolumeClaim.storage_class``: storageClassName is omitted, or it is "".
 _DEFAULT_CLASS: Final = None

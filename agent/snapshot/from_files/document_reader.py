@@ -75,7 +75,8 @@ class DocumentReader:
         creates_pods = kind in WORKLOAD_KINDS or kind in OPERATOR_DECODERS or kind == ("", "Pod")
         if creates_pods and content is not None and is_non_install_helm_hook(content):
             message = (
-                f"left out: it runs only when the chart is tested, deleted or rolled back ({HELM_HOOK_ANNOTATION})"
+                "left out: this Helm hook runs only when the chart is tested, deleted or rolled back "
+                f"({HELM_HOOK_ANNOTATION})"
             )
             self._objects.add_note(document, message)
             return

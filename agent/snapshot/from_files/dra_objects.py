@@ -46,7 +46,7 @@ def with_default_device_classes(
     missing_names = _used_class_names(objects, pods) - defined_names
     added = tuple(device_class for device_class in DEFAULT_DEVICE_CLASSES if device_class.meta.name in missing_names)
 
-    message = "not in the files; assumed to be as its driver installs it"
+    message = "not in the files; the plan assumes the default DeviceClass that the DRA driver installs"
     notes = tuple(ManifestNote("", "DeviceClass", device_class.meta.name, "", message) for device_class in added)
     return replace(objects, classes=(*objects.classes, *added)), notes
 

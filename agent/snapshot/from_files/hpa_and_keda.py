@@ -125,7 +125,10 @@ def _read_autoscalers(documents: Sequence[YamlDocument]) -> tuple[dict[_Workload
             autoscalers[target] = _Autoscaler(document, target, minimum, maximum)
         else:
             field_names = f"{fields.minimum.name} and {fields.maximum.name}"
-            message = f"ignored: {field_names} must be whole numbers, and the first must not exceed the second"
+            message = (
+                f"ignored: {field_names} must be whole numbers, and {fields.minimum.name} must not exceed "
+                f"{fields.maximum.name}"
+            )
             notes.append(_note_on(document, message))
     return autoscalers, notes
 
@@ -135,7 +138,8 @@ def _summary_note(workload_count: int, *, peak: bool) -> ManifestNote:
         how_counted = "at its maximum"
     else:
         how_counted = (
-            "with the replicas in its file, within its autoscaler's bounds; --peak shows the cost at maximum replicas"
+            "with the replica count in its manifest, adjusted to fit its autoscaler's minimum and maximum; --peak "
+            "shows the cost at maximum replicas"
         )
     message = f"of {pluralize(workload_count, 'autoscaled workload')}, each is planned {how_counted}"
     return ManifestNote(source="", kind="", name="", path="", message=message)

@@ -16,7 +16,10 @@ from agent.model.reasons import pluralize
 
 UNREAD_KIND_REASON: Final = "a plan does not read this kind"
 """The reason for ignoring an object that is simply of another kind. Callers compare reasons with this constant."""
-_CREATES_PODS: Final = "the plan omits the pods that {} to create; add them as Deployments or StatefulSets"
+_CREATES_PODS: Final = (
+    "the plan omits the pods that {} to create; to include those pods, add equivalent Deployments or StatefulSets to "
+    "the input files"
+)
 """The reason for an object that seems to create pods. ``_describe_reason`` fills in the subject."""
 RENDER_COMMANDS: Final = {
     ("argoproj.io", "Application"): "argocd app manifests NAME",
@@ -75,7 +78,10 @@ def may_make_pods(document: YamlDocument) -> bool:
 def _specific_reason(document: YamlDocument) -> str:
     """Return what a plan misses by ignoring this object, or ``UNREAD_KIND_REASON`` if it seems to miss nothing."""
     if command := RENDER_COMMANDS.get((document.group, document.kind)):
-        return f"the workloads are in other manifests; render those first, as in: `{command} | joinery plan -f -`"
+        return (
+            "this kind only refers to other manifests; to include their workloads, render them first, for example: "
+            f"`{command} | joinery plan -f -`"
+        )
     if _describes_pods(document.obj.get("spec")):
         return _CREATES_PODS
     return UNREAD_KIND_REASON

@@ -294,11 +294,15 @@ def _assumption_notes(old: Mapping[str, Any], edit: YamlDocument) -> Iterator[Ma
     for field, resources in _EC2_SELECTORS.items():
         if _spec_changed(old, edit.obj, field):
             message = (
-                f"only EC2 knows which {resources} match the edited selector, so the plan assumes the current ones"
+                f"the plan does not ask EC2 which {resources} match the edited selector, so it assumes that they stay "
+                "the same"
             )
             yield ManifestNote(edit.source, edit.kind, edit.name, f"spec.{field}", message)
     if _spec_changed(old, edit.obj, *_AMI_FIELDS):
-        message = "the plan assumes that the edit selects images that differ from the current ones"
+        message = (
+            "the plan does not look up AMIs in EC2, so it assumes that the edit selects different AMIs than the "
+            "nodes use now"
+        )
         yield ManifestNote(edit.source, edit.kind, edit.name, "spec.amiSelectorTerms", message)
 
 

@@ -151,7 +151,10 @@ class PodGenerator:
         for injector, workload_count in sorted(self._workloads_per_injector.items()):
             if injector == injected_sidecars.ISTIO:
                 requests = " and ".join(injected_sidecars.ISTIO_DEFAULT_REQUESTS.values())
-                effect = f"each is planned with {requests}, unless an annotation overrides that"
+                effect = (
+                    f"the plan assumes that each sidecar requests {requests}, unless the pod's sidecar.istio.io "
+                    "annotations set other values"
+                )
             else:
                 effect = "the plan omits their requests"
             message = f"{injector} adds sidecars to the pods of {pluralize(workload_count, 'workload')}; {effect}"

@@ -73,7 +73,10 @@ def ignored_hints(ignored: Iterable[YamlDocument]) -> Iterator[str]:
         verb = "are" if len(documents) > 1 else "is"
         yield f"{_describe(documents)} {verb} ignored: {reason}"
     if pod_creators:
-        yield f"the pods of {_describe(pod_creators)} are not known; once they run, use this command without -f"
+        yield (
+            f"the pods of {_describe(pod_creators)} are not known from the files alone; once those pods run in the "
+            "cluster, run this command without -f"
+        )
 
 
 def _describe(documents: Sequence[YamlDocument]) -> str:
@@ -87,7 +90,10 @@ def _describe(documents: Sequence[YamlDocument]) -> str:
 def _fixable_reason(document: YamlDocument) -> str | None:
     """Return what the user has to change so that the object is read, or None if it is simply of another kind."""
     if command := RENDER_COMMANDS.get((document.group, document.kind)):
-        return f"the workloads are in other manifests; render those first, as in: `{command} | joinery workloads -f -`"
+        return (
+            "this kind only refers to other manifests; to include their workloads, render them first, for example: "
+            f"`{command} | joinery workloads -f -`"
+        )
     reason = explain_ignored_kind(document.kind, document.api_version)
     if reason != UNREAD_KIND_REASON:
         return reason

@@ -109,7 +109,7 @@ def test_record_of_earlier_release_is_read_and_missing_history_is_reported_as_un
     records_pods = record.parent.name == "9a71c851"  # 0.13.0 was the first release that did
     said = explain("pod/shop/cart-c", record=record)
     assert "History recorded by the daemon" in said or "The daemon has recorded nothing about it" in said
-    assert ("are unknown, because an earlier release wrote the record" in said) is not records_pods
+    assert ("are unknown, because the Joinery release that ran then did not record them" in said) is not records_pods
 
 
 def record_of(tmp_path, *entries):
@@ -123,18 +123,18 @@ def record_of(tmp_path, *entries):
     [
         pytest.param(
             [HistoryLine(at(-3600)), HistoryLine(NOW, down_since=at(-3600))],
-            "has a gap from 11-25 11:00:00 to 11-25 12:00:00: the daemon on the recording host was restarted or down, "
-            "and another daemon may",
+            "has a gap from 11-25 11:00:00 to 11-25 12:00:00: the daemon that wrote it was restarted or down, "
+            "so if another control plane node took over",
             id="the host was down",
         ),
         pytest.param(
             [HistoryLine(at(-5)), HistoryLine(NOW, down_since=at(-5))],
-            "has a gap from 11-25 11:59:55 to 11-25 12:00:00: the daemon on the recording host was restarted",
+            "has a gap from 11-25 11:59:55 to 11-25 12:00:00: the daemon that wrote it was restarted",
             id="the daemon was killed before it wrote a line",
         ),
         pytest.param(
             [HistoryLine(at(-3600)), HistoryLine(NOW)],
-            "has a gap from 11-25 11:00:00 to 11-25 12:00:00: the daemon on the recording host wrote nothing",
+            "has a gap from 11-25 11:00:00 to 11-25 12:00:00: the daemon recorded nothing",
             id="the disk was full",
         ),
         pytest.param([HistoryLine(at(-1200))], "ends at 11-25 11:40:00: ", id="the disk is still full"),

@@ -95,8 +95,14 @@ def test_storage_missing_from_files_is_assumed_to_be_ebs_and_noted() -> None:
     done = run("-f", "-", stdin=json.dumps({"kind": "List", "items": [pool(), workload]}))
     assert "2 pending pods: default/web-0 (+1)" in done.stdout
     assert done.stderr.splitlines()[:2] == [
-        "note: PersistentVolumeClaim/shared: not in the files; new EBS volumes in the zones of their pods are assumed",
-        "note: StorageClass/gp3: not in the files; new EBS volumes in the zones of their pods are assumed",
+        (
+            "note: PersistentVolumeClaim/shared: not in the files; "
+            "the plan assumes that each pod gets a new EBS volume in its own zone"
+        ),
+        (
+            "note: StorageClass/gp3: not in the files; "
+            "the plan assumes that each pod gets a new EBS volume in its own zone"
+        ),
     ]
 
 
@@ -118,7 +124,9 @@ def test_default_storage_class_is_assumed_for_pvcs_without_one() -> None:
     given = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "slow"}}
     done = run("-f", "-", stdin=json.dumps({"kind": "List", "items": [pool(), workload, given]}))
     assert "2 pending pods: default/web-0 (+1)" in done.stdout
-    assert done.stderr.startswith("note: StorageClass: none in the files is the default; new EBS volumes in the zones")
+    assert done.stderr.startswith(
+        "note: StorageClass: none in the files is the default; the plan assumes that each pod gets a new EBS volume"
+    )
 
 
 def test_missing_pvcs_are_assumed_for_files_but_not_for_live_cluster() -> None:
