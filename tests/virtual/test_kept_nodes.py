@@ -47,7 +47,7 @@ def test_a_stopped_instance_with_a_local_volume_is_reported_and_not_terminated(w
     world.run(10)
     world.cloud.stop(instance := world.cloud.instances[node])
     world.run(HOUR)
-    assert (instance.state, "is stopped. Start it again" in story.warnings()["NodeKept"]) == ("stopped", True)
+    assert (instance.state, "is stopped. Start the instance again" in story.warnings()["NodeKept"]) == ("stopped", True)
     world.cluster.remove(claim)
     world.run(120)
     assert not instance.alive
@@ -104,7 +104,7 @@ def test_node_blocked_by_pdb_is_uncordoned_and_its_drain_is_retried_hours_later(
         world.run(300)
         cordoned.append(bool(story.node(node)["spec"].get("unschedulable")))
     assert (sum(cordoned), cordoned[-1], story.node_of("db"), story.size()) == (2, False, node, 1)
-    assert "so that an operator could move its pods, but could not be removed" in story.plan().blocked[0].message
+    assert "operator could move pods off it, but the node still could not be removed" in story.plan().blocked[0].message
     world.until(lambda: story.node(node)["spec"].get("unschedulable"), 24 * HOUR, step=300)
 
 

@@ -192,7 +192,7 @@ def test_default_daemon_limits_are_reported_but_not_applied(tmp_path: Path) -> N
     done = run(*arguments)
     assert "Plan: 150 to launch" in done.stdout
     assert "launchesPerMinute), so this plan would take 8 minutes" in done.stderr
-    assert "stops at 100 nodes (maxNodes), but this plan needs 150" in done.stderr
+    assert "stops launching at 100 nodes (maxNodes), but this plan needs 150" in done.stderr
     assert "Plan: 100 to launch" in run(*arguments, "--set", "maxNodes=100").stdout
 
 
@@ -261,7 +261,10 @@ def test_zone_of_a_volume_is_used_for_pools_that_name_no_zones(tmp_path: Path) -
     files = world(tmp_path, pool(), volume, bound, db)[:2]
     (bought,) = launches(planned(files))
     assert bought["zone"] == "ap-northeast-2c"
-    note = "note: NodePools that specify no zones use the zones specified elsewhere: ap-northeast-2c"
+    note = (
+        "note: NodePools that specify no zones are assumed to use the zones that the rest of the input specifies: "
+        "ap-northeast-2c"
+    )
     assert note in run(*files).stderr.splitlines()
 
 
@@ -282,7 +285,7 @@ def test_zone_name_matches_zone_id_only_if_nodeclass_status_maps_them(
     named = CLASS | {"metadata": {"name": "default"}}
     asked = [limited, web, named]
     refused = run("-f", "-", stdin=json.dumps({"kind": "List", "items": asked})).stdout
-    assert "the status of EC2NodeClass default, which maps zone names to zone IDs, is missing: " in refused
+    assert "cannot be matched to zone IDs, because the status of EC2NodeClass default is missing: " in refused
     assert "or add the status from:\n" in refused
     subnets = [{"id": "subnet-1", "zone": "us-east-1a", "zoneID": "use1-az4"}]
     asked[2] = named | {"status": {"subnets": subnets}}
@@ -360,8 +363,8 @@ def test_nodeclass_ref_to_foreign_kind_is_noted(tmp_path: Path) -> None:
     other = pool()
     other["spec"]["template"]["spec"]["nodeClassRef"] = {"group": "a.example", "kind": "OtherClass", "name": "x"}
     assert (
-        "NodePool/default: spec.template.spec.nodeClassRef: OtherClass of a.example belongs to another program; "
-        "Joinery reads it as EC2NodeClass x of karpenter.k8s.aws"
+        "NodePool/default: spec.template.spec.nodeClassRef: Joinery does not support the kind OtherClass in the "
+        "API group a.example, and uses EC2NodeClass x instead; set kind: EC2NodeClass and group: karpenter.k8s.aws"
     ) in run(*world(tmp_path, other)).stderr
 
 
@@ -465,8 +468,14 @@ def test_directory_expands_to_its_top_level_manifests(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "line"),
     [
-        (["-f", "-", "-f", "-"], "standard input (-) can be read only once; put one of the two into a file"),
-        (["-f", "-", "--catalog", "-"], "standard input (-) can be read only once; put one of the two into a file"),
+        (
+            ["-f", "-", "-f", "-"],
+            "standard input (-) can be read only once, but - was given more than once; pass the other input as a file",
+        ),
+        (
+            ["-f", "-", "--catalog", "-"],
+            "standard input (-) can be read only once, but - was given more than once; pass the other input as a file",
+        ),
         (["-f", ""], "a file name is empty"),
         (["-f", "-", "--catalog", ""], "a file name is empty"),
     ],
@@ -594,7 +603,8 @@ def test_overlay_in_files_overrides_prices_and_conflict_is_noted(tmp_path: Path)
     assert [a["price"] for a in launches(planned(alone))] == [0.001]
     done = run(*world(tmp_path, pool(), pod("web"), overlay("flat", "0.001"), overlay("other", "0.002")))
     assert done.exit_code == 0
-    assert "note: NodeOverlay flat: it conflicts with NodeOverlay other, which has the same weight" in done.stderr
+    assert "note: NodeOverlay flat: it conflicts with NodeOverlay other: both set the " in done.stderr
+    assert "both have the same weight" in " ".join(done.stderr.split())
 
 
 def test_capacity_buffer_with_missing_pod_template_is_noted(tmp_path: Path) -> None:

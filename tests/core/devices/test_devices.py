@@ -98,14 +98,17 @@ def test_claim_launches_cheapest_type_that_satisfies_it(tmp_path: Path, devices:
         (request(f"!has({ATTRIBUTES}.uuid)"), "selects devices by uuid"),
         (request(memory_at_least("1Ti")), "no instance type is known to have a device for which"),
         (request(memory_at_least("200Gi")), "0 with the devices that the pod claims; allow types that have such"),
-        (request(count=9), "claims 9 devices of DeviceClass gpu.nvidia.com, and no type has more than 8"),
+        (request(count=9), "claims 9 devices of DeviceClass gpu.nvidia.com, and no instance type has more than 8"),
         (request(count=33), "more than 32 devices"),
         (request(of="fpga"), "its DeviceClass fpga does not exist"),
         (request("device.driver =="), "cannot be evaluated"),
         (request("cel.bind(a, 1)"), "cannot be evaluated"),
         (request(adminAccess=True), "adminAccess"),
         (request(derivedAttributes=[{"name": "derived/a", "expression": "1"}]), "derivedAttributes"),
-        (request(capacity={"requests": {"memory": "1Ti"}}), "with as much memory as its capacity.requests ask"),
+        (
+            request(capacity={"requests": {"memory": "1Ti"}}),
+            "with as much memory as the ResourceClaim asks for in capacity.requests",
+        ),
         (request(f"{ATTRIBUTES}.architecture == 'Ampere' && {ATTRIBUTES}.index == 0"), "selects devices by index"),
         (request(f"{ATTRIBUTES}.architecture == 'Pascal'"), "no instance type is known to have a device for which"),
     ],
@@ -357,7 +360,7 @@ def test_no_node_is_launched_if_claim_for_all_devices_would_exceed_32_devices(
     templates = (template("t", gpus, *[adapters] * (not is_split)), template("efa", adapters))
     answer = plan(tmp_path, gpu_pool("g4dn", kind), *templates, worker)
     assert len(bought(answer)) == nodes
-    assert ("more than the 32 devices that Kubernetes allows" in refusals(answer)) == (not nodes)
+    assert ("Kubernetes allows at most 32 devices per ResourceClaim" in refusals(answer)) == (not nodes)
 
 
 def test_a_constraint_does_not_narrow_a_request_for_all_devices(tmp_path: Path) -> None:
