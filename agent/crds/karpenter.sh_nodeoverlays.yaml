@@ -104,8 +104,9 @@ spec:
                   pattern: ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                   x-kubernetes-int-or-string: true
                 description: Additional resources that the nodes will have, such as huge pages or your device plugin's devices.
-                  Cannot change `cpu`, `memory`, `ephemeral-storage` or `pods`. If NodePools share an EC2NodeClass, the overlay
-                  must select all of them or none.
+                  Cannot change `cpu`, `memory`, `ephemeral-storage` or `pods`. NodePools that share an EC2NodeClass have
+                  the same capacity per instance type. If an overlay with `capacity` selects only some of them, Joinery ignores
+                  it, so give those NodePools their own EC2NodeClass.
                 type: object
               weight:
                 maximum: 10000
