@@ -79,8 +79,8 @@ def check_single_replicas(context: CheckContext) -> Iterator[Finding]:
         yield Finding(
             REPLICAS,
             "ok",
-            "found no workload that can run on Joinery's nodes and whose eviction would take a Service down or "
-            "destroy data",
+            "of the workloads that can run on Joinery's nodes, none is known to take a Service down or lose data when "
+            "it is evicted",
         )
     yield from _consolidation_notes(assessments)
 

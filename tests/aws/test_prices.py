@@ -88,7 +88,7 @@ def test_response_without_usable_price_changes_nothing(world: World) -> None:
     world.server.ask("/_prices", {"on_demand": {"*": "0.0000000000"}, "spot": {"*": "NaN"}})
     with pytest.raises(errors.Retryable, match="keeps using the last known prices"):
         prices.refresh_on_demand()
-    with pytest.raises(errors.Retryable, match="keeps using the last known prices"):
+    with pytest.raises(errors.Retryable, match="returned no usable spot price"):
         prices.refresh_spot()
     assert prices.table() is before
 

@@ -117,8 +117,8 @@ def _why_tied_to_other_pods(cluster: ClusterState, pod: Pod) -> str:
         are_all_on_this_node = replicas.count_by_node.keys() <= {pod.node_name}
         if replicas.size > 1 and are_all_on_this_node:
             explanation = (
-                "and all other replicas tolerate the node's taints, so their replacement pods could be scheduled back "
-                "onto the node during the drain"
+                "and all other replicas run on this node and tolerate a drain's taints, so their replacement pods "
+                "could be scheduled back onto it and then all stop together"
             )
     return explanation if explanation and is_serving_replica(cluster, pod) else ""
 

@@ -216,7 +216,7 @@ def _explain_fixed_node(plan: Plan, node: Node) -> NodeExplanation:
     """Return the explanation for a node that Joinery did not launch."""
     labels = node.meta.labels
     if names.REPLACE_LABEL in labels:
-        message = "joinery replace drains this node, but you must terminate its instance yourself"
+        message = "you have marked it for replacement, and must terminate its instance yourself once it is drained"
         notices = [notice for notice in plan.notices if notice.kind == "Node" and notice.name == node.name]
         if notices:
             message += f"; {notices[0].reason}"

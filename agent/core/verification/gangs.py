@@ -43,8 +43,8 @@ def check_gangs_can_start(gangs: Iterable[Gang], result: SchedulingResult) -> No
         schedulable_count = gang.count_placed(placed_or_delayed)
         if schedulable_count < gang.needed:
             message = (
-                f"nodes are launched for gang {gang.name}, but only for {schedulable_count} of {gang.needed} pods "
-                "that must start together"
+                f"the plan would launch nodes for gang {gang.name}, but only for {schedulable_count} of {gang.needed} "
+                "pods that must start together"
             )
             raise PlanInvalid(message, gang.pods)
 
