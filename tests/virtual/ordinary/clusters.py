@@ -67,7 +67,7 @@ def mesh(**more) -> Iterator[Site]:
             App("istiod", 1, 500, 2048, budget={"minAvailable": 1}),
             App("ingress", 1, 100, 128, service=NODE_PORT),
         )
-        loki = App("loki", kind="StatefulSet", storage="local-path", start_seconds=60)
+        loki = App("loki", kind="StatefulSet", storage="local-path", start_seconds=60, selects_pool=True)
         _install(cluster, (*SYSTEM, database("postgres", 500, 2048)), istio, OWN, (*MONITORING, loki))
         yield cluster
 
