@@ -219,8 +219,8 @@ def test_with_iam_unreachable_instance_profile_works_and_role_gets_explanation(w
     assert len(world.server.calls("GetInstanceProfile")) == asked
     status, _, message = condition(resolve(world, instanceProfile=None, role="nodes"), "InstanceProfileReady")
     assert status == "Unknown"
-    assert message.startswith("IAM (http://127.0.0.1:")
-    assert message.endswith("set spec.instanceProfile instead of spec.role")
+    assert message.startswith("Joinery cannot connect to IAM (http://127.0.0.1:")
+    assert message.endswith("set spec.instanceProfile instead of spec.role in the EC2NodeClass")
 
 
 def test_images_are_found_by_id_tag_and_parameter(world: World) -> None:

@@ -84,6 +84,7 @@ def test_no_sentence_continues_after_a_command():
     cut = re.compile(rf"`{PROGRAM}[^`]*` [a-z]")
     places = (place for place, text in strings() if "\n" not in text and text[:1] != "#" and cut.search(text))
     not_on_screens = ("/rbac.py", "/settings.py", "/plan_options.py", "/control_plane_steps.py")
+    not_on_screens += ("/rights_and_metrics_docs.py",)  # it writes Markdown pages
     assert [place for place in places if not place.partition(":")[0].endswith(not_on_screens)] == []
 
 

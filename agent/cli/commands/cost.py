@@ -37,7 +37,7 @@ from agent.report.costs.advice import STEPS, WORKLOADS
 @click.option(
     "--step",
     type=click.Choice(STEPS),
-    help="Print the shell script for one of the savings steps that `joinery cost` recommends, for you to review "
+    help="Print the shell script for one of the savings steps that this command recommends, for you to review "
     "and run.",
 )
 @click.option(

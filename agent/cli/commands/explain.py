@@ -50,7 +50,7 @@ Examples:
 @click.option(
     "--folder",
     type=click.Path(file_okay=False, path_type=Path),
-    help="The directory that `joinery install` wrote. It lists the control plane hosts, from which this command "
+    help="The directory that the installer wrote. It lists the control plane hosts, from which this command "
     "fetches Joinery's history.  [default: joinery]",
 )
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)

@@ -54,7 +54,7 @@ def sandbox(no_daemon: bool, no_fixed_nodes: bool, bare: bool) -> None:
     if bare and no_fixed_nodes:
         raise click.UsageError(
             "--bare cannot be used with --no-fixed-nodes: --bare is for practicing a first setup, in which "
-            "`joinery import node` reads the existing workers"
+            "you import the existing workers"
         )
     _require_sandbox_packages()
     isolate_this_process()

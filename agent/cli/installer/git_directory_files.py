@@ -43,7 +43,7 @@ folder_option = click.option(
     "--folder",
     default=default_git_directory,
     type=click.Path(file_okay=False, path_type=Path),
-    help="The directory that `joinery install` writes for you to commit to Git. It lists the control plane hosts.  "
+    help="The directory that the installer writes for you to commit to Git. It lists the control plane hosts.  "
     f"[default: {_DEFAULT_DIRECTORY}]",
 )
 

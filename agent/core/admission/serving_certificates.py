@@ -77,7 +77,7 @@ def notices(cluster: ClusterState) -> tuple[Notice, ...]:
     """Return a warning for each worker that is waiting for a serving certificate that Joinery will not approve."""
     snapshot = cluster.snapshot
     advice = (
-        "kubectl logs fails on that node without a valid certificate; check whether the node's userData sets a host "
+        "without a valid certificate, kubectl logs fails on that node; check whether the node's userData sets a host "
         "name or a --node-ip that EC2 did not assign"
     )
     warnings = []

@@ -85,7 +85,7 @@ def reference_page(spec: Crd) -> str:
         "",
         "## Standard fields",
         "",
-        "`kubectl explain` describes these fields:",
+        "For descriptions of these fields, use `kubectl explain`:",
         "",
     ]
     for section in ("spec", "status"):

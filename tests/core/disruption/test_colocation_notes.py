@@ -69,7 +69,7 @@ def test_status_shows_the_memory_taint():
     [
         (cluster(home()), "no second worker", "deployment"),
         (cluster(settings=replace(HAND_OVER, hand_over=False)), "the setting handOver is off", "deployment"),
-        (stateful_set(), "only a Deployment", "statefulset"),
+        (stateful_set(), "they do not belong to a Deployment", "statefulset"),
     ],
     ids=["one node", "handOver off", "StatefulSet"],
 )
@@ -119,7 +119,7 @@ def test_no_constraint_is_advised_for_replicas_with_data_on_their_node():
 def test_no_constraint_is_advised_for_replicas_that_read_a_directory_of_their_fixed_worker():
     readers = (replica(f"web-{number}", read_only_host_path="/srv/www") for number in range(2))
     (note,) = notes(as_fixed(cluster(home(*readers), other())))
-    assert "because they use /srv/www on that node" in note
+    assert "because they use the hostPath directory /srv/www on that node" in note
     assert "topology spread" not in note
 
 
