@@ -184,7 +184,8 @@ def test_with_other_credentials_check_evaluates_the_daemons_permissions_or_says_
         *(("daemon-rights", "unknown"), ("daemon-rights", "fail"), ("token-rights", "fail")),
         *(("launch", "unknown"), ("prices", "unknown")),
     }
-    assert any(one.message.endswith("role/control) is not allowed to call pricing:GetProducts") for one in findings)
+    denial = "role/control) is not allowed to call pricing:GetProducts, which the daemon needs"
+    assert any(one.message.endswith(denial) for one in findings)
 
 
 def test_permissions_of_other_credentials_neither_pass_nor_fail_for_the_daemon(cluster: Cluster) -> None:

@@ -72,9 +72,11 @@ def planned(terraform, world, **arguments):
     return json.loads(run(terraform, world, "show", "-json", "plan"))
 
 
-def changes_in_aws(plan):
-    """Return the changes of a plan after an upgrade, which also adds the note on settings to the state."""
+def changes_in_aws(plan, *, adds_note=True):
+    """Return the changes of a plan after an upgrade. One from before 0.13.0 adds the note on settings to the state."""
     changes = [one for one in plan["resource_changes"] if one["change"]["actions"] != ["no-op"]]
+    if not adds_note:
+        return changes
     [note] = (one for one in changes if one["address"].endswith("terraform_data.settings_of_future_machines"))
     assert note["change"]["actions"] == ["create"]
     return [one for one in changes if one is not note]
@@ -118,7 +120,7 @@ def test_current_modules_change_only_the_daemons_permissions_in_an_existing_clus
     # A computed tag neither adds the endpoint nor takes it away.
     assert endpoint_actions(tagged) == ([["update"]] if version >= (0, 9, 0) else [])
     assert {tuple(change["actions"]) for change in plan["output_changes"].values()} == {("no-op",)}
-    changes = changes_in_aws(plan)
+    changes = changes_in_aws(plan, adds_note=version < (0, 13, 0))
     if version >= (0, 11, 0):
         assert changes == []
         return

@@ -118,7 +118,7 @@ def test_finished_job_that_is_pinned_to_a_node_causes_a_caution():
     done = {"node": "old-1", "owner_kind": "Job", "phase": "Succeeded"}
     pods = (pod("free", **done), pod("report", node_selector={names.HOSTNAME: "old-1"}, **done))
     tied, _ = find_removal_warnings(snapshot(nodes=(old("old-1"),), pods=pods), {"old-1"}, (), None)
-    assert tied.startswith("old-1: pod default/report could run only there")
+    assert tied.startswith("old-1: pod default/report could run only on this node")
 
 
 def test_worker_is_blocked_if_its_pod_could_land_on_a_node_outside_the_load_balancer():
