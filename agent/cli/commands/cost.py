@@ -37,8 +37,7 @@ from agent.report.costs.advice import STEPS, WORKLOADS
 @click.option(
     "--step",
     type=click.Choice(STEPS),
-    help="Print the shell script for one of the savings steps that this command recommends, for you to review "
-    "and run.",
+    help="Print the shell script for one of the savings steps that this command recommends, for you to review and run.",
 )
 @click.option(
     "-v",

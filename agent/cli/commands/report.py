@@ -37,8 +37,7 @@ from agent.report.records.demand_record import demand_path
     "--record",
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="The file in which the daemon or a dry run recorded the cluster's history.  "
-    "[default: from the settings]",
+    help="The file in which the daemon or a dry run recorded the cluster's history.  [default: from the settings]",
 )
 @folder_option
 @click.option(
