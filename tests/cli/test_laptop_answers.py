@@ -194,4 +194,4 @@ def test_laptop_output_matches_daemon_host_or_says_what_is_unknown(sandbox):
     assert (last_cost["workers"], last_cost["savedPerHour"]) == (cost["workers"], None)
     for command in ("cost", "explain deployment/batch"):
         assert "past savings, because no daemon has been the leader since" in laptop.run(command).stderr
-    assert "prices of ap-northeast-2 are not known" in without_aws.run("cost").stderr
+    assert "prices in ap-northeast-2 could not be read" in without_aws.run("cost").stderr
