@@ -16,8 +16,6 @@ the PreferNoSchedule taint that Joinery puts on a node whose memory is full.
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
-from msgspec.structs import replace
-
 from agent.core.consolidation.savings import Replacement
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.colocated_replicas import first_serving_workers, only_worker_record_name
@@ -30,6 +28,7 @@ from agent.core.draining.untainted_full_workers import (
 )
 from agent.core.draining.workloads.workload_replicas import replicas_of, workload_of
 from agent.core.memory_usage.full_nodes import find_full_nodes
+from agent.core.scheduling.node_affinity import with_node_requirement
 from agent.core.scheduling.node_fit import free_capacity_of, node_allows_pod, pod_fits_node, unrequested_capacity_of
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state import backoffs
@@ -147,10 +146,7 @@ def _bar_from_nodes(pod: Pod, node: Node, other_hostnames: Iterable[str] = ()) -
     """Return a copy of the pod that may run neither on the node nor on the other hosts."""
     hostname = node.meta.labels.get(names.HOSTNAME, node.name)
     requirement = Requirement(names.HOSTNAME, "NotIn", (hostname, *other_hostnames))
-    # This goes into ``volume_terms``, because a node affinity would also change the domains of the pod's topology
-    # spread. The terms are alternatives, so each needs the requirement. A pod without terms gets one.
-    terms = pod.volume_terms or ((),)
-    return replace(pod, volume_terms=tuple((*term, requirement) for term in terms))
+    return with_node_requirement(pod, requirement)
 
 
 def colocation_risk(cluster: ClusterState, to_remove: Sequence[Candidate], replacement: Replacement) -> str:

@@ -149,10 +149,9 @@ def schedule_on_new_node(cluster: ClusterState, pod: Pod) -> SchedulingResult:
     """Return the launch of the cheapest node for a copy of the running pod, or the reason why there is none."""
     downtime_pools = tuple(pool.name for pool in cluster.snapshot.pools if pool.allows_downtime)
     if downtime_pools:
-        # ``volume_terms`` restricts the pod's nodes without touching its own node affinity. It is free to use, because
-        # a pod with a volume is never separated.
+        # The pod has no such terms yet, because a pod with a volume is never separated.
         exclusion = Requirement(names.NODEPOOL, "NotIn", downtime_pools)
-        pod = replace(pod, volume_terms=((exclusion,),))
+        pod = replace(pod, extra_node_terms=((exclusion,),))
     # The size of a new node depends only on the pod and the DaemonSets, so all other pods are left out.
     daemon_pods = tuple(other for other in cluster.bound_pods if other.is_daemonset_pod)
     inputs = build_scheduling_input(replace(cluster, bound_pods=daemon_pods), (pod,))

@@ -44,7 +44,7 @@ def find_stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node_name: str
         )
 
     if any(pod.claims for pod in pods):  # PersistentVolumeClaims
-        pods = storage_of(cluster).with_volume_needs(pods)[0]  # fills in the pods' ``volume_terms``
+        pods = storage_of(cluster).with_volume_needs(pods)[0]  # fills in the pods' ``extra_node_terms``
     for pod in pods:
         if cause := why_tied_to_node(pod, node_name):
             return StrandedPod(
@@ -101,7 +101,7 @@ def _first_hostname_in_affinity(pod: Pod) -> str:
 def why_tied_to_node(pod: Pod, node_name: str) -> str:
     """Return why the pod is pinned to this node, or "" if it can run elsewhere.
 
-    Its volumes are considered only if ``Pod.volume_terms`` has been filled in. This is unrelated to
+    Its volumes are considered only if ``Pod.extra_node_terms`` has been filled in. This is unrelated to
     ``Pod.is_tied_to_node``, which marks pods that only serve their node, such as a DaemonSet's.
     """
     if _is_pinned_by_volume(pod, node_name):
@@ -122,7 +122,7 @@ def _advice_for_pinned_pod(pod: Pod, node_name: str) -> str:
 
 
 def _is_pinned_by_volume(pod: Pod, node_name: str) -> bool:
-    return _terms_allow_only(pod.volume_terms, node_name)
+    return _terms_allow_only(pod.extra_node_terms, node_name)
 
 
 def _terms_allow_only(terms: tuple[tuple[Requirement, ...], ...], hostname: str) -> bool:

@@ -154,7 +154,7 @@ def _sample_replicas(cluster: ClusterState) -> list[Pod]:
         if is_serving(cluster, pod) and replicas_of(cluster, pod.owner_uid).size > 1 and _avoids_full_nodes(pod):
             rules = (pod.tolerations, frozenset(pod.node_selector.items()), pod.affinity_terms)
             # Each replica has volumes of its own, so this pod's say nothing about the others.
-            sample_by_rules.setdefault(rules, replace(pod, claims=(), volume_terms=()))
+            sample_by_rules.setdefault(rules, replace(pod, claims=(), extra_node_terms=()))
     pod_without_rules = Pod(Meta(""))
     return [pod_without_rules, *sample_by_rules.values()]
 

@@ -148,7 +148,7 @@ def _group_by_node_requirements(pods_by_node: Mapping[str, Sequence[Pod]]) -> li
     for node_name, pods in pods_by_node.items():
         for pod in pods:
             # One pod stands for its group in ``node_allows_pod``, so the key needs the fields that this reads.
-            key = (pod.tolerations, tuple(pod.node_selector.items()), pod.affinity_terms, pod.volume_terms)
+            key = (pod.tolerations, tuple(pod.node_selector.items()), pod.affinity_terms, pod.extra_node_terms)
             if key not in groups:
                 # Each pod has its own PVCs. Ignoring them keeps the groups few, and errs toward a shared wave.
                 groups[key] = _PodGroup(replace(pod, claims=()), set())

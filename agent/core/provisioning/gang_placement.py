@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from agent.core.scheduling.gangs import gang_name
+from agent.core.scheduling.node_affinity import with_node_requirement
 from agent.core.scheduling.requirements import normalize_label_key
-from agent.core.scheduling.volumes import ANYWHERE
 from agent.core.state import backoffs, node_health
 from agent.model import names
 from agent.model.kubernetes import Node, Pod
@@ -73,11 +73,7 @@ def _without_hosts(pod: Pod, hostnames: tuple[str, ...]) -> Pod:
     """Return a copy of the pod that cannot be scheduled on these hosts."""
     if not hostnames:
         return pod
-    # This borrows ``volume_terms``, which only restrict where the pod can run. A node affinity would also change its
-    # topology spread. The terms are alternatives, so each gets the exclusion; ``ANYWHERE`` is one empty term.
-    not_on_hosts = Requirement(names.HOSTNAME, "NotIn", hostnames)
-    terms = pod.volume_terms or ANYWHERE
-    return replace(pod, volume_terms=tuple((*term, not_on_hosts) for term in terms))
+    return with_node_requirement(pod, Requirement(names.HOSTNAME, "NotIn", hostnames))
 
 
 def _with_gang_affinity(snapshot: Snapshot, pod: Pod, zones: Sequence[str]) -> Pod:

@@ -515,7 +515,7 @@ def _lacks_zone_ids(class_offerings: OfferingIndex, key: str, pool_requirements:
 def describe_volume(group: PodGroup, key: str) -> str:
     """Return the words "its volume ..." if the pod needs the label ``key`` only for its volume, or else ""."""
     pod = group.example
-    is_needed_by_volume = any(key in Requirements.of(term).by_key for term in pod.volume_terms)
+    is_needed_by_volume = any(key in Requirements.of(term).by_key for term in pod.extra_node_terms)
     if not is_needed_by_volume or any(key in term.by_key for term in node_affinity(pod)):
         return ""
     return f"its volume (PersistentVolumeClaim {' or '.join(pod.claims)})" if pod.claims else "its volume"

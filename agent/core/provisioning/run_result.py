@@ -175,7 +175,7 @@ def _explain_waiting_pods(run: SchedulingRun) -> Iterator[SchedulingFailure]:
 
 def _quoted_details(pod: Pod) -> object:
     """Return a hashable value with what explanations quote of a pod, and in which the pods of a group can differ."""
-    pvcs = (pod.meta.namespace, pod.claims) if pod.volume_terms else None
+    pvcs = (pod.meta.namespace, pod.claims) if pod.extra_node_terms else None
     return pod.unrequested_memory_bytes, pvcs
 
 

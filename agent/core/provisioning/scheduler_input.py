@@ -3,7 +3,7 @@
 The scheduler only sees a ``SchedulingInput``. So Joinery's own rules are expressed here as extra constraints and
 tolerations on copies of the pods.
 
-Such a rule restricts a pod through ``Pod.volume_terms``, a list of alternative node requirements, even if it has
+Such a rule restricts a pod through ``Pod.extra_node_terms``, a list of alternative node requirements, even if it has
 nothing to do with volumes. A node affinity would also change which domains count for the pod's topology spread.
 """
 
@@ -164,8 +164,8 @@ def _unreachable_nodes(snapshot: Snapshot) -> frozenset[str]:
 
 def _without_rejected_nodes(pod: Pod, retry: LaunchRetry) -> Pod:
     """Return a copy of the pod that cannot be placed on the nodes on which kube-scheduler has rejected it."""
-    terms = pod.volume_terms or ANYWHERE
-    return replace(pod, volume_terms=tuple((*term, retry.node_exclusion) for term in terms))
+    terms = pod.extra_node_terms or ANYWHERE
+    return replace(pod, extra_node_terms=tuple((*term, retry.node_exclusion) for term in terms))
 
 
 def _with_data_off_spot(cluster: ClusterState, pods: tuple[Pod, ...]) -> tuple[Pod, ...]:
@@ -175,9 +175,9 @@ def _with_data_off_spot(cluster: ClusterState, pods: tuple[Pod, ...]) -> tuple[P
     for index, pod in enumerate(pods):
         if data_location_of(cluster, pod) in {DataLocation.NODE_DISK, DataLocation.EMPTY_DIR, DataLocation.MEMORY}:
             # Alternative terms are tried in order, so each gets a copy in front that rules spot out.
-            terms = pod.volume_terms or ANYWHERE
+            terms = pod.extra_node_terms or ANYWHERE
             terms_without_spot = tuple((*term, not_spot) for term in terms)
-            updated_pods[index] = replace(pod, volume_terms=terms_without_spot + terms)
+            updated_pods[index] = replace(pod, extra_node_terms=terms_without_spot + terms)
     return tuple(updated_pods)
 
 

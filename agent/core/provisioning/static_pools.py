@@ -188,7 +188,7 @@ def _offerings_near_volumes(inputs: SchedulingInput, pool: NodePool, offerings: 
     the same node, and pending pods if they allow the same offerings. Nodes that this plan removes come first.
     """
     mask_by_group: dict[str | OfferingMask, OfferingMask] = {}  # by node name, or by a pending pod's own mask
-    pods_with_volumes = (pod for pod in inputs.pods if pod.volume_terms and may_run_in(pod, pool))
+    pods_with_volumes = (pod for pod in inputs.pods if pod.extra_node_terms and may_run_in(pod, pool))
     for pod in sorted(pods_with_volumes, key=lambda pod: pod.node_name not in inputs.removed_nodes):
         mask = union(offerings.mask_matching(requirements) for requirements in required_node_alternatives(pod))
         group = pod.node_name or mask

@@ -9,8 +9,6 @@ workers, and for NodePools whose EC2NodeClass names the path in its userData. Th
 marking the workload as *disposable*, which allows the loss of its data.
 """
 
-from msgspec.structs import replace
-
 from agent.core.draining.workloads.read_directories import (
     other_source_advice,
     pools_without_directory,
@@ -18,7 +16,7 @@ from agent.core.draining.workloads.read_directories import (
     workers_of_readers,
 )
 from agent.core.provisioning.nodepool_fit import may_run_in
-from agent.core.scheduling.volumes import ANYWHERE
+from agent.core.scheduling.node_affinity import with_node_requirement
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, NodePool, Pod
@@ -68,10 +66,7 @@ def restricted_to_nodes_with_directory(
 
 def _without_pools(pod: Pod, pool_names: tuple[str, ...]) -> Pod:
     """Return a copy of the pod that cannot be scheduled on the nodes of these NodePools."""
-    # ``volume_terms`` only restrict where the pod can run. A node affinity would also change its topology spread.
-    not_in_pools = Requirement(names.NODEPOOL, "NotIn", pool_names)
-    terms = pod.volume_terms or ANYWHERE
-    return replace(pod, volume_terms=tuple((*term, not_in_pools) for term in terms))
+    return with_node_requirement(pod, Requirement(names.NODEPOOL, "NotIn", pool_names))
 
 
 def _exclusion_reason(cluster: ClusterState, pod: Pod, worker: Node, pool: NodePool) -> Reason:

@@ -95,7 +95,7 @@ class SchedulingInput(msgspec.Struct, frozen=True):
     pending_deletions: frozenset[str] = frozenset()
     """The NodeClaims whose deletion this plan requests. The request may fail, so they still count against limits."""
     excluded_pools: dict[PodKey, dict[str, Reason]] = {}
-    """For pods whose ``volume_terms`` Joinery has restricted to certain pools: why each other pool is ruled out."""
+    """For pods whose ``extra_node_terms`` Joinery has restricted to certain pools: why each other pool is ruled out."""
 
     @property
     def claims_for_cluster_limits(self) -> tuple[NodeClaim, ...]:

@@ -9,20 +9,23 @@ For example, the nodeSelector ``arch=arm64`` and the affinity terms ``zone=a`` a
 
 from collections.abc import Iterable, Sequence
 
+from msgspec.structs import replace
+
 from agent.core.scheduling.requirements import Requirements
 from agent.model.kubernetes import Pod
+from agent.model.scheduling_constraints import Requirement
 
 
 def required_node_alternatives(pod: Pod) -> tuple[Requirements, ...]:
     """Return the pod's alternative node requirements, including those of its volumes.
 
-    Volumes count only after ``StorageIndex.with_volume_needs`` has filled in ``pod.volume_terms``. The result is
+    Volumes count only after ``StorageIndex.with_volume_needs`` has filled in ``pod.extra_node_terms``. The result is
     ordered by node affinity term first, and by volume term second.
     """
     pod_alternatives = node_affinity(pod)
-    if not pod.volume_terms:
+    if not pod.extra_node_terms:
         return pod_alternatives
-    volume_alternatives = [Requirements.of(term) for term in pod.volume_terms]
+    volume_alternatives = [Requirements.of(term) for term in pod.extra_node_terms]
     return intersect_alternatives(pod_alternatives, volume_alternatives)
 
 
@@ -37,6 +40,12 @@ def node_affinity(pod: Pod) -> tuple[Requirements, ...]:
     # In Kubernetes, an empty term matches no node.
     combined = (node_selector & Requirements.of(term) for term in pod.affinity_terms if term)
     return tuple(alternative for alternative in combined if alternative.conflicting_key is None)
+
+
+def with_node_requirement(pod: Pod, requirement: Requirement) -> Pod:
+    """Return a copy of the pod whose node must also meet the requirement. Its topology spread is not affected."""
+    terms = tuple((*term, requirement) for term in pod.extra_node_terms)
+    return replace(pod, extra_node_terms=terms or ((requirement,),))
 
 
 def intersect_alternatives(first: Iterable[Requirements], second: Sequence[Requirements]) -> tuple[Requirements, ...]:

@@ -32,7 +32,7 @@ def node_allows_pod(cluster: ClusterState, pod: Pod, node: Node, taints: Sequenc
     """
     if not tolerates(pod.tolerations, node.taints if taints is None else taints):
         return False
-    depends_on_labels = pod.node_selector or pod.affinity_terms or pod.volume_terms or pod.claims
+    depends_on_labels = pod.node_selector or pod.affinity_terms or pod.extra_node_terms or pod.claims
     if not depends_on_labels:
         return True
 

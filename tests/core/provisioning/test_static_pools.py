@@ -276,7 +276,7 @@ def test_static_launch_offers_pods_only_the_capacity_of_its_smallest_type() -> N
 @pytest.mark.parametrize("least_zones", [None, 2])
 def test_static_node_is_launched_in_the_zone_of_a_volume_unless_min_values_forbid_it(least_zones: int | None) -> None:
     zones = Requirement(names.ZONE, "Exists", min_values=least_zones)
-    tied = pod(volume_terms=((Requirement(names.ZONE, "In", (ZONE_C,)),),))
+    tied = pod(extra_node_terms=((Requirement(names.ZONE, "In", (ZONE_C,)),),))
     (launch,) = decide(world(static(1, requirements=(zones,)), pods=(tied,))).launches
     assert bool(launch.pods) == (least_zones is None)
 

@@ -121,7 +121,7 @@ def test_provisioner_name_label_gets_the_advice_to_use_the_nodepool_label() -> N
 
 
 def test_advice_does_not_suggest_removing_a_volumes_requirement_from_the_pod() -> None:
-    there = {"volume_terms": ((Requirement(names.ZONE, "In", (ZONE_C,)),),), "claims": ("data",)}
+    there = {"extra_node_terms": ((Requirement(names.ZONE, "In", (ZONE_C,)),),), "claims": ("data",)}
     data = "its volume (PersistentVolumeClaim data)"
     assert why(pod(**there), requiring((names.ZONE, "In", (ZONE_A,)))).endswith(
         f"; {data} can only be used in that location; allow the location in the NodePool's requirements "
@@ -130,7 +130,7 @@ def test_advice_does_not_suggest_removing_a_volumes_requirement_from_the_pod() -
     assert why(pod(**there, node_selector={names.ARCH: "arm64"})).endswith(
         f"; {data} needs topology.kubernetes.io/zone={ZONE_C}: remove kubernetes.io/arch=arm64 from the pod"
     )
-    kept = {"volume_terms": ((Requirement(names.HOSTNAME, "In", ("i-1",)),),), "claims": ("data",)}
+    kept = {"extra_node_terms": ((Requirement(names.HOSTNAME, "In", ("i-1",)),),), "claims": ("data",)}
     asked = SchedulingInput(now=NOW, pods=(pod(**kept),), pools=(pool(),), classes=(node_class(),), instance_types={})
     [(_, reason)] = schedule(asked).failures[0].reasons
     assert reason.message.startswith(
@@ -144,7 +144,7 @@ def test_pods_whose_volumes_were_on_the_same_node_are_each_told_to_delete_their_
     pods = []
     for key, pvc in pvcs.items():
         namespace, name = key.split("/")
-        pods.append(pod(meta=meta(name, namespace=namespace), volume_terms=on_lost_node, claims=(pvc,)))
+        pods.append(pod(meta=meta(name, namespace=namespace), extra_node_terms=on_lost_node, claims=(pvc,)))
     asked = SchedulingInput(now=NOW, pods=tuple(pods), pools=(pool(),), classes=(node_class(),), instance_types={})
 
     messages = {failure.pod: failure.reasons[0][1].message for failure in schedule(asked).failures}

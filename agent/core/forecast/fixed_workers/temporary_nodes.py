@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from agent.core.disruption_blockers.blocking_rules import find_data_blocker
 from agent.core.draining.workloads.workload_replicas import topmost_owner
+from agent.core.scheduling.node_affinity import with_node_requirement
 from agent.core.scheduling.pod_classification import is_reschedulable, name_stem, pods_launched_for
 from agent.core.state.cluster import ClusterState
 from agent.model import names
@@ -64,10 +65,7 @@ def _with_requirement(pod: Pod, requirement: Requirement) -> Pod:
     """Return the pod with a further requirement for its node, if it is a pod that can be rescheduled."""
     if not is_reschedulable(pod):
         return pod
-    # ``volume_terms`` only restrict where the pod can run. A node affinity would also change which nodes count for its
-    # topology spread. A node need only match one term, so each term gets the requirement.
-    old_terms = pod.volume_terms or ((),)
-    return replace(pod, volume_terms=tuple((*term, requirement) for term in old_terms))
+    return with_node_requirement(pod, requirement)
 
 
 def _is_permanent(cluster: ClusterState, claim: NodeClaim, node: Node, steady_pod_keys: Collection[str]) -> bool:
