@@ -7,7 +7,7 @@ itself is in ``core.draining``, and the rules that protect a node are in ``core.
 
 The other modules, by topic:
 
-* Used by ``plan_builder``: ``disrupt_actions``, ``nodes_awaiting_pods``.
+* Used by ``plan_builder``: ``disrupt_actions``, ``findings``, ``nodes_awaiting_pods``.
 * The order in which a closed NodePool is drained: the package ``closing``.
 * Which nodes can be replaced together: ``node_selection``.
 * Nodes that take no pods from consolidation: ``consolidation_targets``.

@@ -67,7 +67,7 @@ def nodes_removed_soon(plan: DisruptionPlanBuilder, empty_nodes: Iterable[Candid
     node_names = {c.node.name for c in empty_nodes}
     reason_by_queued_node = {
         entry.node: entry.reason
-        for entry in plan.blocked
+        for entry in plan.findings.blocked
         if entry.kind in POOL_LEVEL_KINDS and not policy_of(entry.reason).is_consolidation
     }
     for candidate in plan.candidates:
@@ -150,9 +150,19 @@ def _is_about_to_shrink(cluster: ClusterState, consolidation: DisruptionMethod, 
 def _fits_beside_headroom(plan: DisruptionPlanBuilder, target: Candidate, sources: Iterable[Candidate]) -> bool:
     """Return whether the target could take all pods of one of the ``sources``, and still provide its headroom."""
     # `target.headroom` has the keys of placeholder pods. They are not bound here, so their share looks free.
-    headroom = _total_requests(pod for pod in plan.pods if pod.key in target.headroom)
+    headroom = _total_requests(pod for pod in plan.pods_to_schedule if pod.key in target.headroom)
     free_capacity = free_capacity_of(plan.cluster, target.node) - headroom
     return any(_total_requests(c.pods).fits_in(free_capacity) for c in sources if c is not target)
+
+
+def nodes_expecting_pods(plan: DisruptionPlanBuilder) -> frozenset[str]:
+    """Return the names of the nodes and NodeClaims whose free capacity is meant for pods that have not arrived."""
+    real_pods = {pod.key for pod in plan.pods_to_schedule if pod.placeholder_for is None}
+    expecting: set[str | None] = {p.node for p in plan.scheduled.placements if p.pod in real_pods}
+    for claim in plan.cluster.snapshot.claims:
+        if not claim.is_true("Initialized"):
+            expecting.update((claim.name, claim.node_name))
+    return plan.reserved_nodes.union(name for name in expecting if name)
 
 
 def _total_requests(pods: Iterable[Pod]) -> Resources:

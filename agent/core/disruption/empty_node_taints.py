@@ -41,7 +41,7 @@ def idle_taint_actions(plan: DisruptionPlanBuilder) -> tuple[SetIdle, ...]:
     empty_nodes = _empty_nodes(plan)
     idle_nodes = empty_nodes | _headroom_nodes(plan) | _outdated_nodes(plan)
     excluded_nodes, exclusion_times = _nodes_to_exclude_from_load_balancers(plan, empty_nodes)
-    plan.recheck_times += exclusion_times
+    plan.findings.recheck_times += exclusion_times
 
     actions: list[SetIdle] = []
     for claim, node in plan.taintable_nodes():

@@ -28,11 +28,11 @@ from agent.model.names import INSTANCE_TYPE, ZONE, ClaimName
 def nodes_to_reserve_for_jobs(plan: DisruptionPlanBuilder) -> set[ClaimName]:
     """Return the NodeClaims that should have the taint: they run only Jobs, and a single replica could land there.
 
-    Call this after all disruption methods have run, because it reads ``plan.result`` and ``plan.blocked``. A node that
+    Call this after all disruption methods have run, because it reads the plan's placements and blockers. A node that
     is left out loses the taint, so each ``continue`` below also lifts an existing one.
     """
     cluster = plan.cluster
-    nodes_receiving_pods = {placement.node for placement in plan.result.placements}
+    nodes_receiving_pods = {placement.node for placement in plan.scheduled.placements}
     unschedulable_pods = _unschedulable_pods(plan)
     # Nodes of the same pool, zone and instance type suit the same pods, so one check serves for all of them.
     attracts_single_replica: dict[tuple[str | None, ...], bool] = {}
@@ -104,11 +104,11 @@ def _lacks_daemonset_pod(cluster: ClusterState, candidate: Candidate) -> bool:
 
 def _unschedulable_pods(plan: DisruptionPlanBuilder) -> list[Pod]:
     """Return one pod of each workload that gets no node, or whose node cannot be replaced for lack of capacity."""
-    failed_keys = {failure.pod for failure in plan.result.failures}
-    pods = [pod for pod in plan.pods if pod.key in failed_keys]
+    failed_keys = {failure.pod for failure in plan.scheduled.failures}
+    pods = [pod for pod in plan.pods_to_schedule if pod.key in failed_keys]
 
     stuck_nodes: set[str] = set()
-    for entry in plan.blocked:
+    for entry in plan.findings.blocked:
         # Consolidation is optional, so its pods do not count.
         if entry.kind == BlockerKind.NO_TARGET_NODE and not policy_of(entry.reason).is_consolidation:
             stuck_nodes.add(entry.node)

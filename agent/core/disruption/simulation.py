@@ -69,6 +69,8 @@ class Obstacle(msgspec.Struct, frozen=True):
 class RemovalSimulation(msgspec.Struct, frozen=True):
     """The simulated result of removing some nodes."""
 
+    based_on: SchedulingResult
+    """The plan's scheduling result before the removal."""
     replacement: Replacement
     """The new launches, and the plan's scheduling result with the moved pods."""
     stuck: dict[ClaimName, Obstacle] = {}
@@ -185,7 +187,7 @@ def _simulate(
         stuck = _simulate(cluster, replace(inputs, settings=settings), nodes, reason).stuck
 
     explained_failures = [failure for failure in failures.values() if failure is not None]
-    return RemovalSimulation(replacement, stuck, (*displaced, *explained_failures), frozenset(failures))
+    return RemovalSimulation(before, replacement, stuck, (*displaced, *explained_failures), frozenset(failures))
 
 
 def _old_node_by_pod(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[PodKey, Candidate]:

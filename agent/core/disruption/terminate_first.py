@@ -75,7 +75,7 @@ class TerminateFirst(DisruptionMethod):
 
         At most one node of each pool is deleted. Does nothing if the feature is off or launches are suspended.
         """
-        del candidates  # the nodes come from the other methods' entries in `plan.blocked`
+        del candidates  # the nodes come from the other methods' entries in `plan.findings.blocked`
         cluster = plan.cluster
         if not cluster.snapshot.settings.terminate_first or not may_launch(cluster.snapshot):
             return
@@ -116,7 +116,8 @@ class _Conditions:
     def blocked_nodes(self) -> list[Candidate]:
         """Return the nodes that the method wanted to replace and could not."""
         plan = self.plan
-        blocked_names = {entry.node for entry in plan.blocked if entry.reason == self.method.reason} - plan.disrupted
+        blocked_names = {entry.node for entry in plan.findings.blocked if entry.reason == self.method.reason}
+        blocked_names -= plan.disrupted
         return [c for c in plan.candidates if c.node.name in blocked_names]
 
     def has_other_blocker(self, candidate: Candidate) -> bool:
@@ -220,7 +221,7 @@ def _is_pool_changing(plan: DisruptionPlanBuilder, pool: NodePool, claims: Seque
     busy = plan.cluster.snapshot.busy
     return (
         any(claim.is_being_removed or claim.name in busy or claim.name in plan.disrupted for claim in claims)
-        or any(launch.draft.pool == pool.name for launch in plan.result.launches)
+        or any(launch.draft.pool == pool.name for launch in plan.scheduled.launches)
         or not all(claim.is_true("Initialized") for claim in claims)
     )
 
@@ -229,7 +230,7 @@ def _is_short_of_nodes(plan: DisruptionPlanBuilder, pool: NodePool, node_count: 
     """Return whether the pool has fewer nodes than its replicas, or pods wait because its reservations are full."""
     if node_count < (pool.replicas or 0):
         return True
-    for failure in plan.result.failures:
+    for failure in plan.scheduled.failures:
         reason = dict(failure.reasons).get(pool.name)
         if reason is not None and reason.code == "ReservationsFull":
             return True
@@ -272,7 +273,7 @@ def _needs_own_slot(plan: DisruptionPlanBuilder, candidate: Candidate, method: D
         nodes=tuple(node for node in inputs.nodes if own_names.isdisjoint(node.names)),
         instance_types=_with_freed_slot(inputs.instance_types, _reservation_id(candidate)),
     )
-    return not simulate(plan.cluster, inputs_after_termination, plan.result, [candidate], method.reason).stuck
+    return not simulate(plan.cluster, inputs_after_termination, plan.scheduled, [candidate], method.reason).stuck
 
 
 def _with_freed_slot(
@@ -305,18 +306,10 @@ def _reword_blocker(plan: DisruptionPlanBuilder, candidate: Candidate, method: D
         )
     else:
         advice = "raise that setting"  # maxNodes or maxPricePerHour, which the message names
-    for index, entry in enumerate(plan.blocked):
-        if entry.node == candidate.node.name and entry.reason == method.reason:
-            plan.blocked[index] = msgspec.structs.replace(entry, message=f"{message}; {advice}")
+    plan.findings.reword_blocker(candidate.node.name, method.reason, f"{message}; {advice}")
 
 
 def _terminate(plan: DisruptionPlanBuilder, candidate: Candidate, reason: Reason) -> None:
-    """Add the node's deletion to the plan. A later plan launches its replacement, like any missing node.
-
-    This bypasses ``plan.disrupt``, because the node's pods get no placement in this plan.
-    """
-    claim = candidate.claim
-    node = candidate.node
-    plan.actions.append(DisruptNode(reason, object_ref(claim.meta), object_ref(node.meta), candidate.pool.name))
-    plan.disrupted |= {claim.name, node.name}
-    plan.budgets.count_disruption(candidate.pool)
+    """Add the node's deletion to the plan. A later plan launches its replacement, like any missing node."""
+    action = DisruptNode(reason, object_ref(candidate.claim.meta), object_ref(candidate.node.meta), candidate.pool.name)
+    plan.disrupt_without_simulation(action, uses_budget_of=candidate.pool)

@@ -14,8 +14,6 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-import msgspec
-
 from agent.core.disruption.job_node_taints import nodes_to_reserve_for_jobs
 from agent.core.disruption.methods.drift import DriftMethod
 from agent.core.disruption.methods.method import DisruptionMethod
@@ -56,7 +54,7 @@ class _TaintChange(NamedTuple):
 def taint_and_report_finishing_nodes(
     plan: DisruptionPlanBuilder, methods: Sequence[DisruptionMethod]
 ) -> tuple[SetFinishing, ...]:
-    """Return the actions that set or remove the taint, and rewrite ``plan.blocked`` to name the awaited pods.
+    """Return the actions that set or remove the taint, and rewrite ``plan.findings.blocked`` to name the awaited pods.
 
     Of the ``methods`` that wait for Jobs, the first that applies to a node supplies the taint's value. While Joinery is
     paused, all such taints are removed.
@@ -152,16 +150,18 @@ def _nodes_to_taint(
 
 def _blocked_indefinitely(plan: DisruptionPlanBuilder) -> set[tuple[str, ReasonCode]]:
     """Return (node name, reason) for each blocker without an end time, except those of the pool, such as a budget."""
-    entries = (*plan.blocked, *plan.consolidation.unconsolidatable)
+    entries = (*plan.findings.blocked, *plan.findings.consolidation.unconsolidatable)
     return {(e.node, e.reason) for e in entries if e.until is None and e.kind not in POOL_LEVEL_KINDS}
 
 
 def _pods_pending_for_capacity(plan: DisruptionPlanBuilder) -> dict[str, list[Pod]]:
     """Return the pending pods that each pool cannot launch a node for, because it lacks capacity or is static."""
     static_pools = {pool.name for pool in plan.cluster.snapshot.pools if pool.replicas is not None}
-    pending_by_key = {pod.key: pod for pod in plan.pods if pod.node_name is None and pod.placeholder_for is None}
+    pending_by_key = {
+        pod.key: pod for pod in plan.pods_to_schedule if pod.node_name is None and pod.placeholder_for is None
+    }
     pending_by_pool: defaultdict[str, list[Pod]] = defaultdict(list)
-    for failure in plan.result.failures:
+    for failure in plan.scheduled.failures:
         if failure.pod not in pending_by_key:
             continue
         for pool_name, reason in failure.reasons:
@@ -218,7 +218,7 @@ def _is_disrupted_later(
         if not policy_of(method.reason).is_consolidation:
             return True
         # Only the consolidation search knows whether the node is worth removing, and it does not run in every cycle.
-        return candidate.claim.name in plan.consolidation.finishing or may_keep_taint
+        return candidate.claim.name in plan.findings.consolidation.finishing or may_keep_taint
 
     # Unfinished work is not the first blocker, so no taint is added. An existing one stays if the wait will end.
     is_unblocked_soon = blocker is None or blocker.is_temporary or blocker.kind is BlockerKind.REPLICAS
@@ -229,9 +229,9 @@ def _report_awaited_pods(
     plan: DisruptionPlanBuilder, finishing: Iterable[_FinishingNode], reasons_that_wait: Collection[ReasonCode]
 ) -> None:
     """Replace the plan's entries about each tainted node by a single one, which names the pods that it waits for."""
-    # `run_methods` has sorted `plan.blocked`, so that a blocker's earliest deadline comes first.
+    # `run_methods` has sorted `plan.findings.blocked`, so that a blocker's earliest deadline comes first.
     deadline_entries: dict[str, BlockedNode] = {}
-    for entry in plan.blocked:
+    for entry in plan.findings.blocked:
         if entry.kind == BlockerKind.WORK and entry.until is not None:
             deadline_entries.setdefault(entry.node, entry)
 
@@ -240,11 +240,7 @@ def _report_awaited_pods(
         if candidate.pods_to_wait_for:
             name = candidate.node.name
             new_entries[name] = _waiting_entry(candidate, reason, deadline_entries.get(name))
-
-    unchanged = [e for e in plan.blocked if e.node not in new_entries or e.reason not in reasons_that_wait]
-    plan.blocked = [*new_entries.values(), *unchanged]
-    unconsolidatable = tuple(entry for entry in plan.consolidation.unconsolidatable if entry.node not in new_entries)
-    plan.consolidation = msgspec.structs.replace(plan.consolidation, unconsolidatable=unconsolidatable)
+    plan.findings.replace_blockers(new_entries, reasons_that_wait)
 
 
 def _waiting_entry(candidate: Candidate, reason: ReasonCode, deadline_entry: BlockedNode | None) -> BlockedNode:

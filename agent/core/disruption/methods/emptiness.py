@@ -70,7 +70,7 @@ class EmptinessMethod(DisruptionMethod):
         if not messages or _has_pod_awaiting_scheduler(cluster):
             return
 
-        awaiting_pods = claims_awaiting_pods(plan.cluster, plan.result)
+        awaiting_pods = claims_awaiting_pods(plan.cluster, plan.scheduled)
         limited_pools = _pools_at_limit(plan)
         chosen: list[Candidate] = []
         removed_names = set(plan.disrupted)
@@ -81,7 +81,7 @@ class EmptinessMethod(DisruptionMethod):
             wait_ends_at = _end_of_shortened_wait(plan, candidate)
             is_wait_cut_short = False
             if wait_ends_at is not None:
-                plan.recheck_times.append(wait_ends_at)
+                plan.findings.recheck_times.append(wait_ends_at)
                 is_wait_cut_short = wait_ends_at <= cluster.snapshot.now and candidate.pool.name in limited_pools
             # ``is_ready``: nodes that have long been NotReady use up the budget only for other NotReady nodes.
             blocker = (
@@ -90,7 +90,7 @@ class EmptinessMethod(DisruptionMethod):
                 or plan.budgets.find_blocker(candidate.pool, self.reason, is_ready=candidate.node.ready == "True")
             )
             if blocker is not None:
-                plan.record_blocker(candidate.node.name, blocker, self.reason)
+                plan.findings.record_blocker(candidate.node.name, blocker, self.reason)
                 continue
             plan.use_budget(candidate, self.reason)
             chosen.append(candidate)
@@ -123,7 +123,7 @@ def empty_nodes_to_be_removed(plan: DisruptionPlanBuilder) -> list[Candidate]:
     """
     cluster = plan.cluster
     method = EmptinessMethod()
-    skipped_names = plan.disrupted | claims_awaiting_pods(plan.cluster, plan.result) | plan.gang_blockers.keys()
+    skipped_names = plan.disrupted | claims_awaiting_pods(plan.cluster, plan.scheduled) | plan.gang_blockers.keys()
     nodes: list[Candidate] = []
     for candidate in plan.candidates:
         if not method.why_disrupt(cluster, candidate) or candidate.claim.name in skipped_names:
@@ -149,7 +149,7 @@ def why_never_consolidated(candidate: Candidate) -> str:
 
 def _end_of_shortened_wait(plan: DisruptionPlanBuilder, candidate: Candidate) -> datetime | None:
     """Return when the node will have been empty for ``_MAX_WAIT_AT_LIMIT``. None while no pod is unschedulable."""
-    if candidate.idle_since is None or not plan.result.failures:
+    if candidate.idle_since is None or not plan.scheduled.failures:
         return None
     return candidate.idle_since + _MAX_WAIT_AT_LIMIT
 
@@ -157,7 +157,7 @@ def _end_of_shortened_wait(plan: DisruptionPlanBuilder, candidate: Candidate) ->
 def _pools_at_limit(plan: DisruptionPlanBuilder) -> set[str]:
     """Return the names of the pools whose nodes count against a limit that leaves a pod unschedulable."""
     pool_names: set[str] = set()
-    for failure in plan.result.failures:
+    for failure in plan.scheduled.failures:
         for pool_name, reason in failure.reasons:
             if reason.code in CAP_CODES:
                 return set(plan.cluster.pools_by_name)  # maxNodes and maxPricePerHour count the nodes of all pools

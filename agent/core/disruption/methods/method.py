@@ -107,7 +107,7 @@ class DisruptionMethod(ABC):
         """Add to the plan each node that can be disrupted now for this reason, and record what blocks the others.
 
         ``candidates`` is the part of ``plan.candidates`` that is still open to this method. An override must record
-        blockers too: later steps, such as ``terminate_first`` and the warnings, find their nodes in ``plan.blocked``.
+        blockers too: later steps, such as ``terminate_first`` and the warnings, find their nodes in ``plan.findings``.
         """
         messages = self._messages_by_claim(plan.cluster, candidates)
         affected = sorted((c for c in candidates if c.claim.name in messages), key=_disruption_order)
@@ -117,7 +117,7 @@ class DisruptionMethod(ABC):
         for candidate in affected:
             blocker = blockers[candidate.claim.name]
             if blocker is not None:
-                plan.record_blocker(candidate.node.name, blocker, self.reason)
+                plan.findings.record_blocker(candidate.node.name, blocker, self.reason)
 
         unblocked = [c for c in affected if blockers[c.claim.name] is None and c.claim.name not in plan.disrupted]
         excluded = self.excluded_targets(plan.cluster, affected)
@@ -130,7 +130,7 @@ class DisruptionMethod(ABC):
             if blocker is None:
                 blocker = plan.budgets.find_blocker(candidate.pool, self.reason)
             if blocker is not None and candidate.claim.name not in plan.disrupted:
-                plan.record_blocker(candidate.node.name, blocker, self.reason)
+                plan.findings.record_blocker(candidate.node.name, blocker, self.reason)
 
     def fall_back(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
         """Handle an exception in ``disrupt``. By default nothing is done, and the next cycle tries again."""
@@ -256,7 +256,7 @@ class ForcefulMethod(DisruptionMethod):
         selection = select_forceful(plan.cluster, partial(self._simulate, plan), affected, own_blockers)
         for candidate in affected:
             if (blocker := selection.blockers.get(candidate.claim.name)) is not None:
-                plan.record_blocker(candidate.node.name, blocker, self.reason)
+                plan.findings.record_blocker(candidate.node.name, blocker, self.reason)
         return selection
 
 

@@ -52,7 +52,7 @@ class IncompleteGangMethod(DisruptionMethod):
             return
 
         moving = pods_yet_to_move(cluster)  # a replacement stays while the disruption that it serves goes on
-        needed_names = {placement.node or placement.claim for placement in plan.result.placements}
+        needed_names = {placement.node or placement.claim for placement in plan.scheduled.placements}
         needed_names.update(cluster.snapshot.busy)  # these have an action in progress
         for claim in unused_claims(cluster):
             intended_pods = pods_launched_for(claim)
@@ -62,9 +62,7 @@ class IncompleteGangMethod(DisruptionMethod):
             node = cluster.node_of(claim)
             own_names: set[str] = {claim.name} if node is None else {claim.name, node.name}
             if needed_names.isdisjoint(own_names) and moving.isdisjoint(intended_pods):
-                # ``plan.disrupt`` takes only candidates, which have a node, so its bookkeeping is repeated here.
-                plan.actions.append(_removal(cluster, claim, gang))
-                plan.disrupted |= own_names
+                plan.disrupt_without_simulation(_removal(cluster, claim, gang), uses_budget_of=None)
 
 
 def _pods_of_gangs_in_backoff(plan: DisruptionPlanBuilder) -> dict[PodKey, str]:
@@ -73,7 +71,7 @@ def _pods_of_gangs_in_backoff(plan: DisruptionPlanBuilder) -> dict[PodKey, str]:
     if not backoffs.stored_in(snapshot):
         return {}
     gang_by_pod: dict[PodKey, str] = {}
-    for pod in (*plan.pods, *plan.cluster.bound_pods):
+    for pod in (*plan.pods_to_schedule, *plan.cluster.bound_pods):
         if not pod.gang:
             continue
         # A pending pod's gang could not start. A bound pod's gang is running, and could not be moved.

@@ -69,7 +69,7 @@ class RepairMethod(DisruptionMethod):
         for node in cluster.snapshot.nodes:
             for problem in node_health.unhealthy_conditions(node, cluster.snapshot.settings):
                 nodes_with_problems.add(node.name)
-                plan.recheck_times.append(problem.due_at)
+                plan.findings.recheck_times.append(problem.due_at)
 
         due = due_for_repair(cluster, candidates)
         pool_blockers = tripped_breakers_if_repair_due(cluster)
@@ -84,7 +84,7 @@ class RepairMethod(DisruptionMethod):
         for candidate in due:
             blocker = blockers[candidate.claim.name] or plan.budgets.find_blocker(candidate.pool, self.reason)
             if blocker is not None and candidate.claim.name not in plan.disrupted:
-                plan.record_blocker(candidate.node.name, blocker, self.reason)
+                plan.findings.record_blocker(candidate.node.name, blocker, self.reason)
 
 
 def due_for_repair(cluster: ClusterState, candidates: Iterable[Candidate]) -> list[Candidate]:
@@ -160,7 +160,7 @@ def repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
 def _blocked_repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
     """Yield one warning for each pool in which a repair has long been blocked, or whose circuit breaker has tripped."""
     cluster = plan.cluster
-    blocked_by_node = {entry.node: entry for entry in plan.blocked if entry.reason == RepairMethod.reason}
+    blocked_by_node = {entry.node: entry for entry in plan.findings.blocked if entry.reason == RepairMethod.reason}
     tripped_pools = tripped_breakers_if_repair_due(cluster)
     repairing_pools = {claim.pool for claim in cluster.snapshot.claims if node_health.is_under_repair(claim)}
     repairing_pools |= {action.pool for action in plan.actions if action.reason.code == RepairMethod.reason}
@@ -204,7 +204,7 @@ def _is_reported_elsewhere(plan: DisruptionPlanBuilder, candidate: Candidate, bl
         return False
 
     cluster = plan.cluster
-    unschedulable_pods = {failure.pod for failure in plan.result.failures}
+    unschedulable_pods = {failure.pod for failure in plan.scheduled.failures}
     has_failed_replacement = blocked_by_failed_replacement(cluster, candidate) is not None
     if has_failed_replacement and any(pod.key in unschedulable_pods for pod in cluster.unbound_pods):
         return True

@@ -8,8 +8,7 @@ later cycle. A node whose forceful disruption is blocked is still offered to the
 consolidation.
 """
 
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from agent.core.disruption.methods.closed_hours import ClosedHoursMethod
@@ -28,7 +27,6 @@ from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.exception_barrier import ExceptionBarrier
 from agent.core.state.disruption_policies import policy_of
 from agent.model.names import ClaimName
-from agent.model.reasons import BlockedNode
 
 METHODS: Final[tuple[DisruptionMethod, ...]] = (
     IncompleteGangMethod(),
@@ -57,7 +55,7 @@ def run_methods(plan: DisruptionPlanBuilder, barrier: ExceptionBarrier, *, allow
     for method in METHODS:
         if method.heeds_pause and is_paused_or_lacks_ec2:
             continue
-        plan.recheck_times += filter(None, map(method.due_at, plan.candidates))
+        plan.findings.recheck_times += filter(None, map(method.due_at, plan.candidates))
         remaining = [c for c in plan.candidates if c.claim.name not in plan.disrupted]
         if not method.is_voluntary:
             _run_method(method, plan, remaining, barrier)
@@ -67,8 +65,9 @@ def run_methods(plan: DisruptionPlanBuilder, barrier: ExceptionBarrier, *, allow
                 remaining = [c for c in remaining if c.claim.name not in due_for_forceful]
             if _run_method(method, plan, remaining, barrier):
                 allow_voluntary = False
+    plan.findings.drop_blockers_of(plan.disrupted)
     # Reports and `waiting_for_jobs` take a blocker's first entry as its earliest deadline.
-    plan.blocked = _soonest_first(entry for entry in plan.blocked if entry.node not in plan.disrupted)
+    plan.findings.sort_blockers_soonest_first()
 
 
 def _due_for_forceful_method(plan: DisruptionPlanBuilder) -> set[ClaimName]:
@@ -96,14 +95,3 @@ def _run_method(
     if not has_succeeded:
         barrier.run(step_name, None, method.fall_back, plan, remaining)
     return len(plan.actions) > actions_before
-
-
-def _soonest_first(blocked: Iterable[BlockedNode]) -> list[BlockedNode]:
-    """Return the entries grouped by node and blocking object. Each group is sorted by ``until``, with None last."""
-    groups: defaultdict[tuple[str, str], list[BlockedNode]] = defaultdict(list)
-    for entry in blocked:
-        groups[entry.node, entry.blocker].append(entry)
-    ordered: list[BlockedNode] = []
-    for group in groups.values():
-        ordered += sorted(group, key=lambda entry: (entry.until is None, entry.until))
-    return ordered

@@ -67,20 +67,13 @@ class StaticScaleDownMethod(DisruptionMethod):
             if blocker is None and uses_budget:
                 blocker = plan.budgets.find_blocker(pool, self.reason)
             if blocker is not None:
-                plan.record_blocker(node.name if node is not None else claim.name, blocker, self.reason)
+                plan.findings.record_blocker(node.name if node is not None else claim.name, blocker, self.reason)
                 continue
 
-            # ``plan.disrupt`` takes only candidates, which have a node, so its bookkeeping is repeated here.
-            if uses_budget:
-                plan.budgets.count_disruption(pool)
-            plan.disrupted.add(claim.name)
-            if node is not None:
-                plan.disrupted.add(node.name)
             node_ref = object_ref(node.meta) if node is not None else None
             price = price_of(cluster, claim)
-            plan.actions.append(
-                DisruptNode(reason, object_ref(claim.meta), node_ref, pool.name, savings_nano_usd=price)
-            )
+            action = DisruptNode(reason, object_ref(claim.meta), node_ref, pool.name, savings_nano_usd=price)
+            plan.disrupt_without_simulation(action, uses_budget_of=pool if uses_budget else None)
 
 
 def _surplus_claims(cluster: ClusterState) -> Iterator[tuple[NodePool, NodeClaim, Reason]]:

@@ -6,6 +6,6 @@
 * ``endangered_pods``: protections that have no effect, and pods that a node's expiry would destroy.
 
 A blocker comes in two forms. ``find_blockers`` yields a ``DisruptionBlocker`` for each rule that protects the node.
-``plan.blocked`` has a ``BlockedNode`` for what stopped a disruption method in this cycle, which may also be a budget or
+``Findings.blocked`` has a ``BlockedNode`` for what stopped a disruption method in this cycle, which may be a budget or
 a lack of capacity. The former's ``source`` is the latter's ``blocker``: the responsible object, "Kind namespace/name".
 """

@@ -44,12 +44,12 @@ def blocked_node_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
     """
     cluster = plan.cluster
     blocked_by_node: dict[str, list[BlockedNode]] = {}
-    for entry in plan.blocked:
+    for entry in plan.findings.blocked:
         blocked_by_node.setdefault(entry.node, []).append(entry)
     for candidate in plan.candidates:
         dead_node = _dead_node(cluster, candidate)
         if dead_node is not None:
-            plan.recheck_times.append(dead_node.warn_at)
+            plan.findings.recheck_times.append(dead_node.warn_at)
         if warning := _node_warning(plan, candidate, dead_node, blocked_by_node.get(candidate.node.name, [])):
             yield warning
 

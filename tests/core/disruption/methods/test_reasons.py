@@ -43,7 +43,7 @@ def test_disrupting_node_is_invalid_if_its_pod_has_no_placement_and_is_not_unsch
     cluster = ClusterState.of(world(own(1, FULL)))
     found = find_candidates(cluster, (), {})
     planning = DisruptionPlanBuilder(cluster, found, (), SchedulingResult(), {})
-    nowhere = RemovalSimulation(Replacement(SchedulingResult(), ()))
+    nowhere = RemovalSimulation(SchedulingResult(), Replacement(SchedulingResult(), ()))
     with pytest.raises(PlanInvalid, match="pod default/a has no target node"):
         planning.disrupt(found, reason, {"workers-1": "why"}, nowhere)
     assert planning.actions == []
