@@ -7,7 +7,7 @@ workload, they take turns, in the order in which ``replica_turns`` evicts those 
 from agent.core.draining import single_replica_hand_over
 from agent.core.draining.eviction_order import Drain, wait_timeout
 from agent.core.draining.load_balancers.targets import draining_nodes, nodes_out_of_service
-from agent.core.draining.replica_turns import queue_position
+from agent.core.draining.turns.queue_order import queue_position
 from agent.core.draining.workloads.replica_roles import is_serving_replica
 from agent.core.draining.workloads.service_endpoints import (
     takes_requests_at,

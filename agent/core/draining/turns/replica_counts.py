@@ -1,0 +1,182 @@
+"""Counts how many of a workload's replicas serve during a drain, and how many should.
+
+The drain evicts more replicas only while few are unavailable. But some pods will not serve however long it waits, and
+they must not block it forever. So each pod gets a ``_State``, and only some states count as expected to serve.
+
+For example, of 4 replicas 2 serve, 1 is starting, and 1 has been broken since yesterday. Then 3 are expected.
+
+The *queue* has the workload's replicas that wait to be evicted.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from agent.core.draining.eviction_order import Drain, wait_timeout
+from agent.core.draining.turns.queue_order import EvictionCandidate, is_being_evicted
+from agent.core.draining.workloads.service_endpoints import (
+    is_cut_off_from_load_balancers,
+    takes_requests_at,
+)
+from agent.core.draining.workloads.workload_recovery import WorkloadReplicas, is_unready_statefulset_pod, last_change
+from agent.core.draining.workloads.workload_replicas import replicas_of
+from agent.core.scheduling.pod_classification import is_active
+from agent.core.state.cluster import ClusterState
+from agent.model.kubernetes import Pod
+from agent.model.names import PodKey
+from agent.model.times import earliest_after
+
+SCHEDULED_WITHIN: Final = timedelta(minutes=1)
+"""How long kube-scheduler may take to bind a pod for which there is a node."""
+
+
+class ReplicaCount(NamedTuple):
+    """The state of one workload's replicas during a drain."""
+
+    expected: int
+    """How many replicas should serve. This includes those that have not been created yet."""
+    serving: int
+    """How many get requests now. The queued replicas count, even if their evictions have begun."""
+    is_single: bool
+    """Whether at most one replica can run, even after the drain. Its eviction then always leaves none that serves."""
+    is_halted: bool
+    """Whether the replacement of an evicted replica is overdue."""
+    stalls_at: datetime
+    """When the workload will have made no progress for too long."""
+    changes_at: datetime | None
+    """When time alone next changes ``expected`` or ``serving``."""
+
+
+class _State(Enum):
+    """What a pod contributes to its workload. Only the first two states count as ``ReplicaCount.expected``."""
+
+    SERVING = auto()
+    AWAITED = auto()
+    """It does not serve, and the drain waits for it or for its replacement."""
+    TIMED_OUT = auto()
+    """It does not serve, and the drain has stopped waiting for it."""
+    LEFT_PENDING = auto()
+    """It is Pending, and the drain goes on although no node will come for it."""
+    SPREAD_BLOCKED = auto()
+    """It is Pending until the draining node is gone, because of a topology spread constraint."""
+
+
+class _Status(NamedTuple):
+    state: _State
+    changes_at: datetime | None = None
+    """When time alone changes the state."""
+
+
+class _Context(NamedTuple):
+    """What is the same for all pods of the workload."""
+
+    drain: Drain
+    """The replicas may be on several nodes. The drain of the first one in the queue stands for all."""
+    first_drain_began_at: datetime
+    queued_keys: set[PodKey]
+    leaves_pods_pending: bool
+    """Whether any pod of the workload is, or will be, Pending without a node to come."""
+
+
+def count_replicas(
+    cluster: ClusterState, replicas: WorkloadReplicas, queue: Sequence[EvictionCandidate]
+) -> ReplicaCount:
+    """Count the workload's replicas. ``queue`` must not be empty."""
+    now = cluster.snapshot.now
+    drain = queue[0].drain
+    context = _Context(
+        drain=drain,
+        first_drain_began_at=min(candidate.drain.began_at for candidate in queue),
+        queued_keys={candidate.pod.key for candidate in queue},
+        leaves_pods_pending=any(drain.will_leave_pending(pod) for pod in replicas.pods),
+    )
+    statuses = [_status_of(cluster, context, pod) for pod in replicas.pods]
+    counts = Counter(status.state for status in statuses)
+
+    has_lasting_pending_pod = counts[_State.LEFT_PENDING] > 0 or counts[_State.SPREAD_BLOCKED] > 0
+    # A StatefulSet creates no pod after a pending one.
+    never_created = replicas.missing_count if has_lasting_pending_pod else 0
+    possible_after_drain = replicas.size - never_created - counts[_State.LEFT_PENDING]
+    stalls_at = last_change(replicas, context.first_drain_began_at) + wait_timeout(cluster)
+    return ReplicaCount(
+        expected=possible_after_drain - counts[_State.SPREAD_BLOCKED] - counts[_State.TIMED_OUT],
+        serving=counts[_State.SERVING],
+        is_single=possible_after_drain <= 1,
+        is_halted=replicas.lacks_replacement and not has_lasting_pending_pod and stalls_at <= now,
+        stalls_at=stalls_at,
+        changes_at=earliest_after(now, *(status.changes_at for status in statuses)),
+    )
+
+
+def _status_of(cluster: ClusterState, context: _Context, pod: Pod) -> _Status:
+    now = cluster.snapshot.now
+    if pod.node_name is None:
+        if context.drain.will_leave_pending(pod):
+            return _Status(_State.LEFT_PENDING)
+        if _is_blocked_by_spread(cluster, context.drain, pod):
+            return _Status(_State.SPREAD_BLOCKED)
+    if is_being_evicted(cluster, pod) and pod.key not in context.queued_keys:
+        return _Status(_State.AWAITED)  # it left the queue if its target node went to another pod, but is still evicted
+
+    if (serves_at := takes_requests_at(cluster, pod, context.drain.node)) is not None:
+        return _Status(_State.SERVING) if serves_at <= now else _Status(_State.AWAITED, serves_at)
+    if (times_out_at := _timeout_of(cluster, context, pod)) is not None:
+        return _Status(_State.TIMED_OUT) if times_out_at <= now else _Status(_State.AWAITED, times_out_at)
+    return _Status(_State.AWAITED)
+
+
+def _timeout_of(cluster: ClusterState, context: _Context, pod: Pod) -> datetime | None:
+    """Return when the drain stops waiting for a replica that does not serve, or None if it never stops."""
+    created_at = pod.meta.created_at
+    if not is_active(pod) or created_at is None:
+        return None
+    if is_unready_statefulset_pod(pod) and not context.leaves_pods_pending:
+        return None  # it may be needed for a quorum, which is moot only if members are left pending anyway
+    if _may_be_fault_of_drain(cluster, pod, is_newer_than_drain=created_at >= context.first_drain_began_at):
+        return None
+
+    # A pod that has long been Pending gets time to start on its new node.
+    claim = cluster.claim_of(pod.node_name or "")
+    node_joined_at = claim.changed_at("Registered") if claim is not None else None
+    waiting_since = max(pod.ready_since or created_at, node_joined_at or created_at)
+    return waiting_since + wait_timeout(cluster)
+
+
+def _may_be_fault_of_drain(cluster: ClusterState, pod: Pod, *, is_newer_than_drain: bool) -> bool:
+    """Return whether this drain, or an earlier one, may be why the pod does not serve."""
+    replicas = replicas_of(cluster, pod.owner_uid)
+    has_regained_ready_count = bool(replicas.moves) and not replicas.lacks_replacement
+    if has_regained_ready_count and not pod.ready:
+        return False  # even without this pod, as many are ready as before the evictions, so one was broken then too
+    if is_newer_than_drain:
+        return True
+    # A replacement from an earlier drain counts too, unless its own node has left the load balancers since.
+    return replicas.is_replacement(pod) and not is_cut_off_from_load_balancers(cluster, pod)
+
+
+def _is_blocked_by_spread(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
+    """Return whether a topology spread constraint keeps the pod Pending for as long as the draining node exists.
+
+    kube-scheduler counts the topology domain of a cordoned node, even if no other node is or will be in it.
+    """
+    created_at = pod.meta.created_at
+    if not pod.unschedulable or created_at is None or cluster.snapshot.now < created_at + SCHEDULED_WITHIN:
+        return False
+    if pod.key not in drain.placements.ready_targets:
+        return False  # no node could take it without the draining node either
+    if pod.owner_kind == "StatefulSet":
+        return False  # its members may need a quorum, so it is waited for all the same
+    for constraint in pod.spread:
+        if constraint.hard and not constraint.honor_taints:
+            domain = drain.node.meta.labels.get(constraint.topology_key)
+            if domain not in cluster.once(_remaining_domains, constraint.topology_key):
+                return True
+    return False
+
+
+def _remaining_domains(cluster: ClusterState, topology_key: str) -> set[str | None]:
+    """Return the values that the label ``topology_key`` has on the nodes that are not being removed."""
+    remaining_nodes = (state_node.node for state_node in cluster.state_nodes() if not state_node.is_being_removed)
+    return {node.meta.labels.get(topology_key) for node in remaining_nodes if node is not None}
