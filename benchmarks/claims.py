@@ -12,8 +12,8 @@ from agent.core.devices.drivers import DEFAULT_DEVICE_CLASSES
 from agent.core.devices.snapshot_with_device_resources import with_devices
 from agent.manifests.device_selectors import device_matches_selector
 from agent.model.devices import DeviceObjects, ResourceClaim
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import RESOURCE_CLAIMS_FIELD, PodResourceClaim
-from agent.model.plan import Snapshot
 from agent.wire.devices import resource_claim, resource_slice
 from benchmarks.cluster import Bench, Daemon
 from benchmarks.mixes import UNBRAKED

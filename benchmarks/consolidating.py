@@ -25,9 +25,10 @@ from agent.daemon.consolidation_runner import SearchProcess
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.ec2 import InstanceType
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Condition, DisruptionBudget, Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.names import ClassName, NodeName, PoolName, ProviderId
-from agent.model.plan import ConsolidationResult, Snapshot
+from agent.model.plan import ConsolidationResult
 from agent.model.resources import Resources
 from benchmarks import mixes
 from benchmarks.report import Row

@@ -28,7 +28,8 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.model.plan import Plan, Snapshot
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.plan import Plan
 from benchmarks import mixes
 from benchmarks.report import Row
 from benchmarks.workloads import pending, world

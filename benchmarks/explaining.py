@@ -8,8 +8,8 @@ from pathlib import Path
 
 import msgspec
 
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
 from agent.model.names import PodKey
-from agent.model.plan import ClusterIdentity, Snapshot
 from agent.model.pod_changes import EVICTED, ChangedPod, PodChange, ReplicaShortage, WorkloadWait
 from agent.report.plans import snapshot_file
 from agent.report.records.history_record import HistoryLine

@@ -29,9 +29,10 @@ from agent.core.provisioning.instance_types import MarketData, build_instance_ty
 from agent.manifests import load_documents
 from agent.manifests.instance_type_catalog import parse_catalog
 from agent.model.ec2 import Image, InstanceType, KubeletSettings, NodeClass, Subnet
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
 from agent.model.kubernetes import Condition, Meta, NodePool, Pod
 from agent.model.names import ClassName, Zone
-from agent.model.plan import ClusterIdentity, DecisionSettings, Snapshot
 from agent.model.resources import Resources
 from agent.snapshot.from_files.conversion import convert_documents
 from benchmarks import constrained

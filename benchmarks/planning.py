@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, Pod
-from agent.model.plan import Snapshot
 from agent.model.resources import Resources
 from benchmarks import mixes, witness
 from benchmarks.deciding import POD_COUNT, SMALL_NODES, SMALL_PENDING, decision_seconds

@@ -15,9 +15,9 @@ import msgspec
 
 from agent.core.forecast.history_replay.headroom_proposals import propose_headroom, replay_with_warm_up
 from agent.core.forecast.history_replay.replay import PodLifetime, ReplayResult, replay
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DisruptionBudget, Meta, Pod
 from agent.model.names import NodeName
-from agent.model.plan import Snapshot
 from agent.report.records.demand_record import DemandRecorder
 from benchmarks.days import web_day
 from benchmarks.report import Row

@@ -21,7 +21,7 @@ from agent.kube.metrics_api import read_used_memory
 from agent.model import names
 from agent.model.actions import EvictPod
 from agent.model.ec2 import Instance
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.report.plans import snapshot_file
 from agent.report.status.document_builder import build_status_document
 from benchmarks import busy_cluster

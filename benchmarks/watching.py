@@ -5,7 +5,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.pod_wait_times import PodWaitStats
 from agent.model.times import HOURS_PER_MONTH
 from agent.report.records.demand_record import DemandRecorder, RecordedDemand, read_demand

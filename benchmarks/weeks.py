@@ -15,7 +15,7 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from agent.core.forecast.history_replay.replay import replay
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.resources import Resources
 from benchmarks.report import Row, machine, table
 from benchmarks.watching import BakingBill, Recorder, Stopwatch

@@ -9,9 +9,9 @@ from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.core.provisioning.instance_types import MarketData, build_instance_types
 from agent.model import names
 from agent.model.ec2 import Image, NodeClass, Subnet
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
 from agent.model.kubernetes import Condition, Meta, Node, NodePool, Pod
 from agent.model.names import ClassName, NodeName, Zone
-from agent.model.plan import ClusterIdentity, Snapshot
 from agent.model.resources import Resources
 
 NOW = datetime(2026, 11, 25, tzinfo=UTC)

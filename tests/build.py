@@ -7,6 +7,8 @@ from msgspec.structs import replace
 
 from agent.model import names
 from agent.model.ec2 import Image, Instance, InstanceType, NodeClass, Offering, Subnet
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
+from agent.model.inputs.stored_state import Backoff, StateConfigMap, StoredState
 from agent.model.kubernetes import Condition, Meta, Node, NodeClaim, NodePool, Pod, Taint
 from agent.model.names import (
     ClassName,
@@ -17,7 +19,6 @@ from agent.model.names import (
     ProviderId,
     Zone,
 )
-from agent.model.plan import Backoff, ClusterIdentity, Snapshot, StateConfigMap, StoredState
 from agent.model.quantity import parse_resources
 from agent.model.reasons import Reason
 from agent.model.resources import Resources

@@ -9,9 +9,9 @@ from agent.core.scheduling.requirements import ABSENT, ANYTHING, ValueSet, value
 from agent.core.state.cluster import StateNode
 from agent.model import names
 from agent.model.ec2 import InstanceType, Offering
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.kubernetes import DaemonSet, NodePool, Pod, Taint, Toleration
 from agent.model.names import ClassName, InstanceTypeName
-from agent.model.plan import DecisionSettings
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Operator, Requirement
 from tests.build import GIB, NOW, ZONE_A, ZONE_C, machine, meta, node, node_class, pod, pool

@@ -16,7 +16,7 @@ from agent.core.lifecycle.instances_of_deleted_clusters import (
     describe_leftover_instances,
     instances_of_other_clusters,
 )
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 
 
 def price_instances_of_earlier_clusters(session: AwsSession, snapshot: Snapshot) -> list[LeftoverInstances]:

@@ -18,8 +18,8 @@ import msgspec
 from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.core.provisioning.instance_types import MarketData
 from agent.model.ec2 import offering_key
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.names import InstanceTypeName, Zone
-from agent.model.plan import Snapshot
 
 DEDICATED_SURCHARGE_PERCENT: Final = 10
 """An estimate of how much more dedicated tenancy costs than shared tenancy."""

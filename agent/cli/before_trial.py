@@ -24,8 +24,8 @@ from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.raw_objects import list_items, read_object
 from agent.manifests import parse_node_class, parse_node_pool
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Condition, Meta, NodePool
-from agent.model.plan import Snapshot
 from agent.model.reasons import pluralize
 from agent.model.user_messages import UserMessage, printable
 from agent.report.problems.missing_leader import START_DAEMON_ADVICE

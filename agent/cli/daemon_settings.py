@@ -23,7 +23,8 @@ from agent.kube.clock import utc_now
 from agent.kube.errors import Denied, KubeError
 from agent.kube.installation.install import is_hand_over_granted, serves_admission_policies
 from agent.kube.installation.recorded_settings import RecordedSettings, read_settings
-from agent.model.plan import ClusterIdentity, DecisionSettings, Snapshot
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
 from agent.settings import Settings, SettingsError, load
 
 _INSTALL_COMMAND = "`joinery install USER@HOST`"

@@ -27,8 +27,8 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import Conflict
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, NodeClaim
-from agent.model.plan import Snapshot
 from agent.model.user_messages import UserMessage, shell_quote
 from agent.report.plans import workloads_table
 

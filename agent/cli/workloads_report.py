@@ -42,8 +42,10 @@ from agent.kube.state_configmap import read_state_configmap
 from agent.manifests import YamlDocument
 from agent.manifests.validation.yaml_parser import YamlSyntaxError
 from agent.migration.autoscaled_workloads import read_idle_workloads
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.names import PodKey
-from agent.model.plan import ClusterIdentity, DecisionSettings, Snapshot, StateConfigMap
 from agent.model.reasons import pluralize
 from agent.model.user_messages import wrap_message
 from agent.preflight.list_formatting import format_name_list

@@ -48,9 +48,11 @@ from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import CordonReason
 from agent.model.actions import Action, RecordPodEvent
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.stored_state import StoredState
 from agent.model.kubernetes import Node, NodeClaim
 from agent.model.names import ClaimName
-from agent.model.plan import InProcessState, Notice, StoredState
+from agent.model.plan import Notice
 
 
 class ExistingResult(msgspec.Struct, frozen=True):
@@ -90,7 +92,7 @@ def reconcile_existing(cluster: ClusterState, barrier: ExceptionBarrier) -> Exis
 
     # If the sweep fails, what is already known about orphans is carried over.
     sweep = orphaned_instances.OrphanSweep(
-        (), (), snapshot.in_process_state.orphans, snapshot.configmap.stored.instances
+        (), (), snapshot.in_process_state.orphans, snapshot.configmap.stored.orphans_awaiting_user
     )
     with barrier.guard("instances without a NodeClaim"):
         sweep = orphaned_instances.plan_sweep(cluster)
@@ -101,7 +103,7 @@ def reconcile_existing(cluster: ClusterState, barrier: ExceptionBarrier) -> Exis
     # A node's digest changes with its pods. ``shrink_at`` is, for each node that is far too large for its Jobs, the
     # time from which new Jobs no longer restart consolidateAfter.
     pod_events: tuple[RecordPodEvent, ...] = ()
-    pod_digests = snapshot.in_process_state.pods
+    pod_digests = snapshot.in_process_state.pod_digests
     shrink_at = snapshot.in_process_state.shrink_at
     with barrier.guard("pod events"):
         shrink_at = shrink_times(cluster)
@@ -197,7 +199,7 @@ def _next_stored_state(
     cluster: ClusterState, sweep: orphaned_instances.OrphanSweep, barrier: ExceptionBarrier
 ) -> StoredState:
     """Return the stored state for the next cycle. ``assemble_plan`` adds the back-offs that this plan starts."""
-    stored = replace(cluster.snapshot.configmap.stored, instances=sweep.awaiting_decision)
+    stored = replace(cluster.snapshot.configmap.stored, orphans_awaiting_user=sweep.awaiting_decision)
     with barrier.guard("offerings at risk"):
         stored = replace(stored, at_risk=rebalance_recommendations.recommendations_to_save(cluster.snapshot))
     with barrier.guard("rescheduled pods"):

@@ -22,9 +22,10 @@ from agent.core.lifecycle.orphaned_instances import TERMINATION_LIMIT_WINDOW, Or
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import DeleteClaim
+from agent.model.inputs.action_result import ActionResult
+from agent.model.inputs.in_process_state import InProcessState
 from agent.model.kubernetes import NodeClaim
 from agent.model.names import ClaimName, ClaimUid, PoolName
-from agent.model.plan import ActionResult, InProcessState
 
 _LAUNCH_RATE_WINDOW = timedelta(minutes=1)
 """How long a launch counts against the limit on launches per minute."""
@@ -53,7 +54,7 @@ def next_in_process_state(
 
     # Many cycles see the same list of EC2 instances, which must be counted only once.
     listed_at = snapshot.instances_listed_at if snapshot.instances is not None else None
-    is_new_listing = listed_at is not None and (state.lookups_at is None or listed_at > state.lookups_at)
+    is_new_listing = listed_at is not None and (state.last_listing_at is None or listed_at > state.last_listing_at)
 
     failed_joins = _failed_join_uids(cluster, claim_results)
     # A failed NodeClaim appears in several snapshots. It is remembered until it is gone, so that it counts only once.
@@ -63,19 +64,20 @@ def next_in_process_state(
     return msgspec.structs.replace(
         state,
         capacity_errors=tuple(error for error in shorten_quota_errors(cluster) if error.until > snapshot.now),
-        # ``answers`` holds EC2's last launch error, and ``failed_checks`` the time of the last failed status check.
-        answers={uid: error for uid, error in state.answers.items() if uid in claim_uids},
-        sent_at={uid: time for uid, time in state.sent_at.items() if uid in claim_uids},
+        launch_errors={uid: error for uid, error in state.launch_errors.items() if uid in claim_uids},
+        launch_sent_at={uid: time for uid, time in state.launch_sent_at.items() if uid in claim_uids},
         failed_checks={uid: time for uid, time in state.failed_checks.items() if uid in claim_uids},
-        empty_lookups=_count_empty_lookups(cluster) if is_new_listing else state.empty_lookups,
-        lookups_at=snapshot.instances_listed_at if is_new_listing else state.lookups_at,
-        launches=tuple(time for time in state.launches if snapshot.now - time < _LAUNCH_RATE_WINDOW),
+        missed_listings=_count_missed_listings(cluster) if is_new_listing else state.missed_listings,
+        last_listing_at=snapshot.instances_listed_at if is_new_listing else state.last_listing_at,
+        launch_times=tuple(time for time in state.launch_times if snapshot.now - time < _LAUNCH_RATE_WINDOW),
         orphans=sweep.orphans,
-        terminated=tuple(time for time in state.terminated if snapshot.now - time < TERMINATION_LIMIT_WINDOW),
+        orphan_termination_times=tuple(
+            time for time in state.orphan_termination_times if snapshot.now - time < TERMINATION_LIMIT_WINDOW
+        ),
         join_failures=_count_join_failures(cluster, claim_results, new_failures),
         recent_joins=recent_joins(cluster, _join_outcomes(cluster, claim_results, new_failures)),
         counted_join_failures=tuple(sorted(counted_failures)),
-        pods=pod_digests,
+        pod_digests=pod_digests,
         host_path_nodes=last_nodes_of_writers(cluster),
     )
 
@@ -85,25 +87,25 @@ def with_action_result(state: InProcessState, result: ActionResult) -> InProcess
     changes: dict[str, object] = {}
     if result.launch_error is not None:
         claim_uid, launch_error = result.launch_error
-        changes["answers"] = state.answers | {claim_uid: launch_error}
+        changes["launch_errors"] = state.launch_errors | {claim_uid: launch_error}
     if result.launch_sent is not None:
         claim_uid, sent_at = result.launch_sent
-        changes["sent_at"] = state.sent_at | {claim_uid: sent_at}
+        changes["launch_sent_at"] = state.launch_sent_at | {claim_uid: sent_at}
         # Listings from before this launch request say nothing about its instance.
-        changes["empty_lookups"] = {uid: count for uid, count in state.empty_lookups.items() if uid != claim_uid}
+        changes["missed_listings"] = {uid: count for uid, count in state.missed_listings.items() if uid != claim_uid}
     if result.capacity_errors:
         changes["capacity_errors"] = (*state.capacity_errors, *result.capacity_errors)
     if result.orphan_terminated_at is not None:
-        changes["terminated"] = (*state.terminated, result.orphan_terminated_at)
+        changes["orphan_termination_times"] = (*state.orphan_termination_times, result.orphan_terminated_at)
     if result.claim_created_at is not None:
-        changes["launches"] = (*state.launches, result.claim_created_at)
+        changes["launch_times"] = (*state.launch_times, result.claim_created_at)
     if result.failed_check is not None:
         claim_uid, failed_at = result.failed_check
         changes["failed_checks"] = state.failed_checks | {claim_uid: failed_at}
     return msgspec.structs.replace(state, **changes)
 
 
-def _count_empty_lookups(cluster: ClusterState) -> dict[ClaimUid, int]:
+def _count_missed_listings(cluster: ClusterState) -> dict[ClaimUid, int]:
     """Return, by NodeClaim UID, from how many EC2 listings in a row its instance has been missing.
 
     A NodeClaim whose instance is listed, or cannot be expected in this listing, has no entry. At
@@ -117,7 +119,7 @@ def _count_empty_lookups(cluster: ClusterState) -> dict[ClaimUid, int]:
         # An instance that has lost its tags is missing from the listing until EC2 is asked for it by ID.
         instance_id = (claim.provider_id or "").rpartition("/")[2]
         if instance_id not in snapshot.unqueried_instances and _is_listing_recent_enough(cluster, claim):
-            counts[claim.uid] = snapshot.in_process_state.empty_lookups.get(claim.uid, 0) + 1
+            counts[claim.uid] = snapshot.in_process_state.missed_listings.get(claim.uid, 0) + 1
     return counts
 
 
@@ -131,7 +133,7 @@ def _is_listing_recent_enough(cluster: ClusterState, claim: NodeClaim) -> bool:
 
     EC2 may take ``EC2_VISIBILITY_DELAY`` from the launch request until it lists a new instance.
     """
-    sent_at = cluster.snapshot.in_process_state.sent_at.get(claim.uid)
+    sent_at = cluster.snapshot.in_process_state.launch_sent_at.get(claim.uid)
     if sent_at is None:
         return True
     listed_at = cluster.snapshot.instances_listed_at

@@ -41,8 +41,10 @@ from agent.core.state.cordon_annotations import CordonReason
 from agent.core.verification import PlanInvalid
 from agent.model import names
 from agent.model.actions import Action, DeleteClaim, DisruptNode
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.names import ClaimName, PodKey
-from agent.model.plan import FleetPrice, InProcessState, InternalError, Notice, Plan, Snapshot
+from agent.model.plan import FleetPrice, InternalError, Notice, Plan
 from agent.model.reasons import Reason, SchedulingFailure
 
 

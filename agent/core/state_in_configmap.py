@@ -28,8 +28,10 @@ from agent.core.memory_usage.workload_peaks import peaks_to_store
 from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import Action, DeleteClaim, WriteHolds
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StoredState
 from agent.model.kubernetes import NodeClaim
-from agent.model.plan import Plan, Snapshot, StoredState
+from agent.model.plan import Plan
 from agent.model.reasons import Reason
 
 STORED_STATE_BUSY_NAME: Final = "holds"
@@ -97,10 +99,10 @@ def with_planned_deletions(cluster: ClusterState, actions: Iterable[Action]) -> 
 def must_store_orphans_first(snapshot: Snapshot, desired: StoredState) -> bool:
     """Return whether launches must wait until newly found orphans are recorded in the ConfigMap.
 
-    ``StoredState.instances`` lists them, and a crash would lose what is not written yet. Launches wait for only one
+    ``orphans_awaiting_user`` lists them, and a crash would lose what is not written yet. Launches wait for only one
     attempt to write it, so that a missing permission cannot keep pods pending.
     """
-    new_orphans = set(desired.instances) - set(snapshot.configmap.stored.instances)
+    new_orphans = set(desired.orphans_awaiting_user) - set(snapshot.configmap.stored.orphans_awaiting_user)
     if not new_orphans:
         return False
     last_attempt = snapshot.in_process_state.unwritten
@@ -120,7 +122,7 @@ def state_to_write(stored: StoredState, desired: StoredState) -> StoredState | N
     # once the node that proved the pool healthy is gone.
     failing_pool = backoffs.BackoffKind.FAILING_POOL
     is_up_to_date = (
-        desired.instances == stored.instances
+        desired.orphans_awaiting_user == stored.orphans_awaiting_user
         and backoffs.of_kind(desired.backoffs, failing_pool) == backoffs.of_kind(stored.backoffs, failing_pool)
         and desired.backoffs.items() <= stored.backoffs.items()
         and set(desired.at_risk) <= set(stored.at_risk)
@@ -144,7 +146,7 @@ def plan_state_write(plan: Plan) -> tuple[WriteHolds, ...]:
         peaks = _to_json(peaks_to_store(plan.in_process_state.peak_memory)) or "{}"
     action = WriteHolds(
         Reason("StatusChanged", "the stored back-offs or pending decisions have changed"),
-        plan.stored.instances,
+        plan.stored.orphans_awaiting_user,
         _to_json(plan.stored.backoffs),
         _to_json(plan.stored.at_risk),
         _to_json(plan.stored.recent_moves),

@@ -22,8 +22,9 @@ import msgspec
 import structlog
 
 from agent.daemon.consolidation_subprocess_main import MEMORY_MIB
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.names import NAMESPACE, ClaimName
-from agent.model.plan import ConsolidationResult, InternalError, Notice, Plan, Snapshot
+from agent.model.plan import ConsolidationResult, InternalError, Notice, Plan
 from agent.model.reasons import Reason, format_duration
 
 log = structlog.get_logger(__name__)

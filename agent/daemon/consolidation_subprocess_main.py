@@ -18,7 +18,7 @@ import msgspec
 
 from agent.core.consolidation.validation import extract_consolidation
 from agent.core.decide import decide
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 
 MEMORY_MIB: Final = 512
 """The memory limit of this process. 1,000 nodes with 30,000 pods take 110 MiB."""

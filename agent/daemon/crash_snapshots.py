@@ -12,8 +12,9 @@ from typing import Final
 import msgspec
 import structlog
 
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.names import NAMESPACE
-from agent.model.plan import InternalError, Notice, Plan, Snapshot
+from agent.model.plan import InternalError, Notice, Plan
 from agent.model.reasons import Reason
 from agent.model.user_messages import shell_quote
 from agent.report.plans import snapshot_file

@@ -45,8 +45,8 @@ from agent.join.userdata import includes_identity_proof
 from agent.kube.watch_cache import WatchCache
 from agent.model import names
 from agent.model.ec2 import Instance, NodeClass
+from agent.model.inputs.snapshot import ClusterIdentity
 from agent.model.kubernetes import CertificateRequest
-from agent.model.plan import ClusterIdentity
 
 log = structlog.get_logger(__name__)
 

@@ -15,7 +15,8 @@ from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.kube.installation.recorded_settings import digest
 from agent.kube.status_configmap import read_status, write_status
-from agent.model.plan import Plan, Snapshot
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.plan import Plan
 from agent.report.status.leader_status import build_leader_status, decode_leader_status, encode_leader_status
 from agent.report.status_document import StatusDocument
 from agent.settings import Settings

@@ -17,8 +17,8 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.kube.raw_objects import Manifest, list_items
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.names import PodKey
-from agent.model.plan import Snapshot
 from agent.model.quantity import parse_amount
 
 

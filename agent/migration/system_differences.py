@@ -17,7 +17,7 @@ from agent.kube.raw_objects import Manifest, list_items, read_object
 from agent.kube.state_configmap import CONFIG_MAP, decode_stored_value, write
 from agent.model import names
 from agent.model.ec2 import NodeClass
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 
 _TRIAL_KEY_PREFIX: Final = "tried."
 """Followed by the name of an EC2NodeClass, this is the key of its ``_TrialRecord`` in Joinery's ConfigMap."""

@@ -33,8 +33,8 @@ from agent.migration.load_balancers import (
     read_memberships,
 )
 from agent.model import names
+from agent.model.inputs.snapshot import FixedInstance
 from agent.model.kubernetes import Pod
-from agent.model.plan import FixedInstance
 
 _SINGLE_NODE_ACCESS_MODES: Final = frozenset({"ReadWriteOnce", "ReadWriteOncePod"})
 

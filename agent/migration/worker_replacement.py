@@ -47,8 +47,10 @@ from agent.kube.raw_objects import list_raw_items
 from agent.migration.evictions_without_daemon import record_eviction
 from agent.model import names
 from agent.model.actions import Action, CordonNode, EvictPod, RelabelNode, ReturnPod
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Node
-from agent.model.plan import Notice, Snapshot, StateConfigMap
+from agent.model.plan import Notice
 from agent.model.reasons import Reason
 from agent.model.user_messages import shell_quote
 from agent.snapshot.builder import build_snapshot
@@ -212,7 +214,7 @@ class WorkerReplacement:
         """Return the initial snapshot with the cluster's objects read again.
 
         If there is a ``daemon_snapshot``, it supplies what only the daemon knows: the health of target groups, its
-        stored state, and EC2's launch errors (``capacity_errors`` and ``answers``).
+        stored state, and EC2's launch errors (``capacity_errors`` and ``launch_errors``).
         """
         initial = self.snapshot
         base = replace(
@@ -232,7 +234,9 @@ class WorkerReplacement:
                 target_groups=daemon_snapshot.target_groups,
                 configmap=StateConfigMap(stored=daemon_snapshot.configmap.stored),
                 in_process_state=replace(
-                    base.in_process_state, capacity_errors=daemon_state.capacity_errors, answers=daemon_state.answers
+                    base.in_process_state,
+                    capacity_errors=daemon_state.capacity_errors,
+                    launch_errors=daemon_state.launch_errors,
                 ),
             )
         # The last argument means that there are no default topology spread constraints.

@@ -22,8 +22,8 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.raw_objects import Manifest, list_items
 from agent.model.commands import mark_disposable
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
-from agent.model.plan import Snapshot
 
 _MONITORING_PORTS: Final = frozenset({4194, 9100, 10249, 10250, 10255, 10256})
 """The ports of cAdvisor, node-exporter, kube-proxy and the kubelet, which monitoring lists for all nodes."""

@@ -3,9 +3,9 @@
 Nothing here reads a clock, does I/O or logs. ``agent.wire``, ``agent.manifests`` and ``agent.aws`` build these values,
 ``agent.core`` decides from them, and ``agent.daemon.act`` carries out the result.
 
-Start with ``plan``: a decision turns a ``Snapshot`` into a ``Plan``. The other modules hold their parts:
+A decision turns a ``Snapshot`` into a ``Plan``, so start with ``inputs`` and ``plan``. The rest are their parts:
 
-* Inputs: ``kubernetes``, ``ec2``, ``volumes``, ``devices``, ``scheduling_constraints``, and one module for each
+* Objects: ``kubernetes``, ``ec2``, ``volumes``, ``devices``, ``scheduling_constraints``, and one module for each
   optional feature, such as ``baking`` or ``capacity_buffers``.
 * Outputs: ``actions`` and ``reasons``.
 * Keys of labels, annotations, taints and tags: ``names`` and ``labels``.

@@ -21,7 +21,7 @@ from agent.kube.installation.install import serves_admission_policies
 from agent.kube.list_objects import read_workload_snapshot
 from agent.model import names
 from agent.model.ec2 import Subnet
-from agent.model.plan import ClusterIdentity, Snapshot
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
 from agent.model.target_groups import group_name, target_groups_in
 from agent.model.user_messages import shell_quote
 from agent.preflight.account.iam_simulation import caller_role_arn, is_allowed

@@ -21,8 +21,8 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodePool
-from agent.model.plan import Snapshot
 
 
 class TrialSetupError(Exception):

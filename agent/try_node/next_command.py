@@ -11,8 +11,8 @@ from typing import Final
 from agent.core.lifecycle.protected_mode import protected_mode_of
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodePool
-from agent.model.plan import Snapshot
 from agent.model.user_messages import shell_quote
 from agent.report.records.dry_run_totals import fixed_nodes
 

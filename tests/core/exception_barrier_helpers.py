@@ -4,8 +4,8 @@ from typing import Any
 
 import msgspec
 
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.names import ClassName
-from agent.model.plan import Snapshot
 from tests.build import instance_type, node_class, pod, pool, snapshot
 
 TWICE = (instance_type("x1.large", 2, 8), instance_type("x1.large", 2, 2))

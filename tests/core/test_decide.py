@@ -12,9 +12,13 @@ from agent.core.decide import decide
 from agent.model import actions as a
 from agent.model import names
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import DisruptionBudget, Node, NodeClaim, Taint, Toleration
 from agent.model.names import ClassName, InstanceTypeName
-from agent.model.plan import DecisionSettings, InProcessState, Plan, Snapshot, StateConfigMap
+from agent.model.plan import Plan
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
 from tests.build import (

@@ -24,7 +24,8 @@ from agent.daemon.consolidation_runner import (
     _describe_failure,
 )
 from agent.daemon.consolidation_subprocess_main import search
-from agent.model.plan import ConsolidationResult, Plan, Snapshot
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.plan import ConsolidationResult, Plan
 from tests.build import NOW
 from tests.core.consolidation.consolidation_helpers import scattered
 from tests.core.disruption.rules_disruption_helpers import world

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent import wire
+from agent.model.inputs.memory_usage import OutOfMemoryPod
 from agent.report.plans import snapshot_file
 from tests.build import NOW, pod, snapshot
 from tests.chat import Chat
@@ -53,7 +54,9 @@ def test_container_messages_are_removed_when_an_old_snapshot_is_read() -> None:
     old = pod(crash=f"Error (container main, exit code 1): {WORDS}", waiting=f"PostStartHookError: {WORDS}")
     seen = snapshot(pods=(old,), evicted_pods=(old,))
     raw = snapshot_file.encode(
-        replace(seen, in_process_state=replace(seen.in_process_state, out_of_memory_pods={"a": (NOW, old)}))
+        replace(
+            seen, in_process_state=replace(seen.in_process_state, out_of_memory_pods={"a": OutOfMemoryPod(NOW, old)})
+        )
     )
     assert MARKER.encode() in raw
 

@@ -7,7 +7,8 @@ from click.testing import CliRunner
 from agent.cli import root
 from agent.core.decide import decide
 from agent.daemon.crash_snapshots import MAX_FILES, CrashRecorder
-from agent.model.plan import ConsolidationResult, InternalError, Plan, Snapshot
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.plan import ConsolidationResult, InternalError, Plan
 from agent.report.plans import snapshot_file
 from tests.build import NOW, snapshot
 from tests.core.exception_barrier_helpers import contradictory

@@ -20,7 +20,8 @@ from agent.kube.api import KubeApi
 from agent.kube.watch_cache import WatchCache
 from agent.manifests.scheduler_config import default_spread
 from agent.model import names
-from agent.model.plan import Backoff, InProcessState
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.stored_state import Backoff
 from agent.model.reasons import Reason
 from agent.settings import defaults, override
 from agent.snapshot import watched_kinds as table

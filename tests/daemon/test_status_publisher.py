@@ -21,7 +21,7 @@ from agent.kube.lease import LeaseLock
 from agent.kube.status_configmap import CONFIG_MAP, read_status, write_status
 from agent.model import names
 from agent.model.ec2 import CapacityError
-from agent.model.plan import FixedInstance
+from agent.model.inputs.snapshot import FixedInstance
 from agent.report.records.log_and_events import CycleLogger
 from agent.report.serving.reporter import Reporter
 from agent.report.status_document import (

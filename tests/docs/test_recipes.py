@@ -46,7 +46,7 @@ for annotations in ({}, {"example.com/pinned": ""}):
 
 WATCH = (
     (
-        "model/plan.py",
+        "model/inputs/snapshot.py",
         "    token_ids: tuple[str, ...] = ()\n",
         "    token_ids: tuple[str, ...] = ()\n    widgets: tuple[object, ...] = ()\n",
     ),

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from agent.core.draining.workloads.pod_storage import DataLocation
 from agent.core.forecast.effects_on_workloads import WorkloadAssessment, assess_workloads
 from agent.model import names
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.kubernetes import Job, Service, Workload
-from agent.model.plan import DecisionSettings
 from agent.model.scheduling_constraints import Requirement
 from agent.report.plans.workloads_table import document
 from tests.build import NOW, meta

@@ -27,7 +27,7 @@ from agent.migration.system_differences import NodeSoftware, remember_trial
 from agent.migration.worker_removal_warnings import deregistration_commands
 from agent.model import names
 from agent.model.ec2 import KubeletSettings
-from agent.model.plan import FixedInstance
+from agent.model.inputs.snapshot import FixedInstance
 from tests.build import claim, left_folder, snapshot
 from tests.migration.cost_preview_helpers import SMALL, run_pod, serve_kind
 from tests.migration.fixed_helpers import Json, add_worker, import_node, manifests

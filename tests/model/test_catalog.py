@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, OfferingIndexInput
 from agent.model.catalog import InstanceTypeCatalog
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from tests.build import TYPES, instance_type, pod, pool, snapshot
 
 

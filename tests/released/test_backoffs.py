@@ -58,7 +58,7 @@ def test_nodepool_whose_node_got_no_devices_still_launches_none():
     _, read = stored("missing-devices")
     (backoff,) = read.stored.backoffs.values()
     claiming = pod(device_claims=(PodResourceClaim(template="t"),))
-    now = backoff.ended_at + timedelta(days=30)
+    now = backoff.failed_at + timedelta(days=30)
     world = snapshot(now=now, pools=(pool("worker-scalable"),), pods=(claiming,), configmap=read)
     (missing,) = with_devices(world, DeviceObjects(), device_matches_selector).pools[0].missing_devices
     assert (missing.resource, missing.message) == ("devices.joinery.sh/fpga.example.com", backoff.reason.message)

@@ -9,9 +9,10 @@ from agent.aws.price_table import PriceTable
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.ec2 import Instance, Offering
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Condition, Node, NodeClaim
 from agent.model.names import ClassName, InstanceId
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.report.status.document_builder import build_status_document
 from agent.report.status_document import StatusDocument
 from tests.build import NOW, TYPES, ZONE_A, claim, conditions, machine, meta, node, pod, pool, snapshot

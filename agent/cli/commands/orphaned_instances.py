@@ -30,8 +30,8 @@ from agent.kube.raw_objects import uid_of_cluster
 from agent.kube.state_configmap import update_state_configmap
 from agent.model.commands import SWEEP_COMMAND
 from agent.model.ec2 import Instance
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
 from agent.model.kubernetes import NodeClaim
-from agent.model.plan import ClusterIdentity, Snapshot
 from agent.settings import Settings, SettingsError, load
 
 _PERMISSION_DURATION = timedelta(minutes=10)

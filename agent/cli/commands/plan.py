@@ -21,7 +21,8 @@ from agent.cli.kubeconfig_options import echo
 from agent.cli.options import parse_object_references
 from agent.cli.planning import plan_options
 from agent.cli.planning.plan_options import PlanInput
-from agent.model.plan import Plan, Snapshot
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.plan import Plan
 from agent.model.reasons import describe_os_error
 from agent.model.user_messages import shell_quote
 from agent.report.formatting.json_output import encode_indented_json

@@ -49,8 +49,8 @@ from agent.migration.system_differences import (
 )
 from agent.model.actions import Launch
 from agent.model.durations import parse_duration_or_none
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodePool
-from agent.model.plan import Snapshot
 from agent.model.reasons import describe_os_error, format_duration
 from agent.model.user_messages import UserMessage, printable, wrap_message
 from agent.report import join_progress

@@ -23,9 +23,10 @@ from agent.core.provisioning.provisioning_request_status import request_progress
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.reasons import pluralize
 from agent.model.user_messages import printable
 from agent.report.plans import explain as rendered

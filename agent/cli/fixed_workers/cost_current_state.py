@@ -16,7 +16,7 @@ from agent.cli.fixed_workers.imported_pools_preview import ImportPreview, previe
 from agent.cli.fixed_workers.instances_and_usage import with_fixed_instances
 from agent.cli.planning.input_and_result import show_notes
 from agent.cli.planning.without_daemon import print_fallback_notes, read_cluster
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.report.plans import snapshot_file
 from agent.report.serving.status_client import DaemonUnreachable
 from agent.report.status_document import StatusDocument

@@ -44,7 +44,7 @@ from agent.migration.worker_removal_warnings import find_direct_traffic
 from agent.migration.workers_used_as_servers import AddressUses, read_address_uses
 from agent.model import names
 from agent.model.ec2 import Image
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.report.costs.deploying_tools import detect_deploying_tool
 from agent.settings import SettingsError
 

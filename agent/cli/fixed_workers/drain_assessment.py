@@ -25,8 +25,9 @@ from agent.core.state.cluster import ClusterState
 from agent.kube.api import KubeApi
 from agent.migration.workers_used_as_servers import read_address_uses
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.reasons import pluralize
 from agent.model.user_messages import Instruction, UserMessage, split_into_instructions
 from agent.report.costs.shared_phrases import format_monthly

@@ -28,7 +28,7 @@ from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.state.cluster import ClusterState
 from agent.kube.api import KubeApi
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.user_messages import UserMessage
 from agent.report.plans import workloads_table
 

@@ -25,7 +25,7 @@ from agent.kube.clock import utc_now
 from agent.kube.errors import Denied
 from agent.kube.raw_objects import list_raw_items
 from agent.model import names
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.report.problems import missing_leader
 
 _TAINT_TIMEOUT_SECONDS: Final = 30

@@ -40,9 +40,9 @@ from agent.migration.worker_import import import_workers
 from agent.migration.worker_inventory import FixedWorker, read_worker_inventory, read_workers_without_aws
 from agent.model import names
 from agent.model.ec2 import KubeletSettings, NodeClass, Subnet
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
 from agent.model.kubernetes import Condition
 from agent.model.names import Zone
-from agent.model.plan import ClusterIdentity, Snapshot
 from agent.model.scheduling_constraints import Requirement
 from agent.settings import SettingsError
 

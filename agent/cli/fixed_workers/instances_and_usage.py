@@ -42,8 +42,8 @@ from agent.kube.metrics_api import (
 from agent.kube.raw_objects import list_raw_items
 from agent.migration.autoscaled_workloads import read_idle_workloads
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
-from agent.model.plan import Snapshot
 from agent.report.records.dry_run_totals import fixed_nodes
 from agent.settings import SettingsError
 

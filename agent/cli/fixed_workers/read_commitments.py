@@ -26,9 +26,10 @@ from agent.join.existing_workers import read_unmanaged_nodes
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.migration.worker_termination_commands import find_instance_id
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
 from agent.model.names import PodKey
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.report.costs import effect_of_commitments_text
 from agent.report.costs.effect_of_commitments import AccountCommitments, effect_of_change
 from agent.report.costs.nodepools_for_commitments import Commitment

@@ -19,7 +19,7 @@ from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.model import names
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.report.plans import snapshot_file
 from agent.report.problems import missing_leader
 from agent.report.serving.status_client import DaemonUnreachable

@@ -16,8 +16,8 @@ from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForeca
 from agent.kube.errors import KubeError
 from agent.migration.worker_replacement import DrainHalted, WorkerReplacement
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
-from agent.model.plan import Snapshot
 from agent.model.reasons import pluralize
 from agent.model.user_messages import shell_quote
 from agent.report.costs.fixed_worker_comparison import summarize_launches

@@ -25,8 +25,8 @@ from agent.kube.raw_objects import list_items
 from agent.migration.region_detection import infer_region_from_names
 from agent.migration.worker_termination_commands import removal_commands
 from agent.model.commands import Command
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
-from agent.model.plan import Snapshot
 from agent.model.reasons import pluralize
 from agent.model.user_messages import wrap_message
 from agent.report.costs.fixed_worker_comparison import format_comparison

@@ -26,7 +26,7 @@ from agent.kube.errors import Denied
 from agent.kube.raw_objects import list_items, uid_of_cluster
 from agent.manifests import node_class, parse_node_class
 from agent.model.ec2 import Instance, KubeletSettings, NodeClass
-from agent.model.plan import ClusterIdentity, FixedInstance, Snapshot
+from agent.model.inputs.snapshot import ClusterIdentity, FixedInstance, Snapshot
 from agent.settings import Settings
 
 

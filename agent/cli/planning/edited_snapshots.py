@@ -26,8 +26,9 @@ from agent.cli.planning.snapshot_assembly import (
 )
 from agent.kube.clock import utc_now
 from agent.manifests import YamlDocument
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.names import PodKey
-from agent.model.plan import DecisionSettings, Snapshot
 from agent.settings import Settings
 from agent.snapshot.from_files.conversion import ConvertedObjects, convert_documents
 from agent.snapshot.from_files.hpa_and_keda import apply_autoscalers

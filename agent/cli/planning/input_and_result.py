@@ -18,7 +18,9 @@ from agent.cli.daemon_client import request_from_daemon
 from agent.cli.once_per_command import once_per_command
 from agent.cli.options import SETTINGS, SETTINGS_VARIABLE
 from agent.cli.printing import print_messages
-from agent.model.plan import DecisionSettings, Plan, Snapshot
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.plan import Plan
 from agent.model.user_messages import UserMessage
 from agent.report.plans import snapshot_file
 from agent.report.serving.status_client import DaemonUnreachable

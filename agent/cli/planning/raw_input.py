@@ -15,8 +15,8 @@ from agent.cli.planning.input_and_result import PlanInput, show_notes
 from agent.cli.published_status import PublishedStatus, read_published_status
 from agent.kube.errors import Denied, KubeError, NotFound
 from agent.manifests import YamlDocument
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.names import PodKey
-from agent.model.plan import StateConfigMap
 from agent.settings import Settings, SettingsError, defaults, override
 from agent.snapshot.from_files.hpa_and_keda import apply_autoscalers
 from agent.snapshot.from_files.object_store import DocumentIdentity, identify_document

@@ -18,9 +18,11 @@ from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.manifests.scheduler_config import default_spread
 from agent.model.ec2 import SYSTEM_MEMORY_MIB, InstanceType, KubeletSettings, NodeClass
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Meta
 from agent.model.names import ClassName, Zone
-from agent.model.plan import ClusterIdentity, DecisionSettings, Snapshot, StateConfigMap
 from agent.model.resources import Resources
 from agent.settings import Settings
 from agent.snapshot.builder import build_snapshot

@@ -18,7 +18,8 @@ from agent.cli.planning.input_and_result import PlanInput, show_notes
 from agent.cli.planning.raw_input import ClusterUnreadable
 from agent.cli.planning.snapshot_input import LoadedSnapshot, read_snapshot
 from agent.core.decide import decide
-from agent.model.plan import Plan, Snapshot
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.plan import Plan
 from agent.report.status.document_builder import build_status_document
 from agent.report.status.leader_status import merge_with_leader_status
 from agent.report.status_document import StatusDocument

@@ -25,7 +25,7 @@ from agent.core.forecast.history_replay.quick_period import choose_quick_period_
 from agent.core.forecast.history_replay.replay import ReplayResult, replay
 from agent.kube.credential_files import FileError
 from agent.model import names
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.report.records import replay_comparison
 from agent.report.records.demand_record import read_demand
 from agent.report.records.replay_comparison import BeforeAndAfter

@@ -15,9 +15,9 @@ from agent.cli.planning.edited_snapshots import read_edited_snapshots
 from agent.cli.planning.plan_options import PlanInput, ProposedEdits
 from agent.core.forecast.history_replay.replay import PodLifetime
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
 from agent.model.names import InstanceTypeName
-from agent.model.plan import Snapshot
 from agent.report.records.demand_record import RecordedDemand
 
 _BUNDLED_PRICES_NOTE: Final = (

@@ -18,8 +18,8 @@ from agent.core.admission.client_certificates import (
 )
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.model.actions import ReviewCertificate
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import CertificateRequest
-from agent.model.plan import Snapshot
 from agent.model.reasons import Reason
 
 _REVIEW_REASON_CODE: Final = "CertificateApproved"

@@ -27,8 +27,8 @@ import msgspec
 
 from agent.model import names
 from agent.model.ec2 import Instance
+from agent.model.inputs.snapshot import ClusterIdentity
 from agent.model.kubernetes import CertificateRequest, Node, NodeClaim
-from agent.model.plan import ClusterIdentity
 from agent.model.reasons import Reason, format_duration
 
 CLIENT_SIGNER: Final = "kubernetes.io/kube-apiserver-client-kubelet"

@@ -25,8 +25,9 @@ from agent.core.admission.client_certificates import (
 )
 from agent.core.state.cluster import ClusterState
 from agent.model.ec2 import Instance
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
 from agent.model.kubernetes import CertificateRequest
-from agent.model.plan import ClusterIdentity, Notice, Snapshot
+from agent.model.plan import Notice
 from agent.model.reasons import Reason
 
 _NODES_GROUP: Final = "system:nodes"

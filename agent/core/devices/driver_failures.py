@@ -30,9 +30,9 @@ from agent.core.state.backoffs import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.devices import Device
+from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Node, NodeClaim, NodePool
 from agent.model.names import ClaimName
-from agent.model.plan import Backoff
 from agent.model.reasons import Reason, format_duration
 from agent.model.resources import DEVICE_RESOURCE_PREFIX
 
@@ -106,7 +106,7 @@ class DriverFailureDetector:
     def updated_pauses(self, existing_backoffs: Mapping[str, Backoff]) -> dict[str, Backoff]:
         """Return the existing and the new pauses, keyed by ``pool/resource``. Some of them may have ended.
 
-        In a pause, ``ended_at`` is when the node failed, and ``until`` is when the pause ends.
+        In a pause, ``failed_at`` is when the node failed, and ``until`` is when the pause ends.
         ``existing_backoffs`` must have passed ``backoffs.without_forgotten``, which drops those of deleted pools.
         """
         pauses = backoffs.of_kind(existing_backoffs, BackoffKind.MISSING_DEVICES)
@@ -123,7 +123,7 @@ class DriverFailureDetector:
             if pool is None or not self._is_up_to_date(failure.claim, pool):
                 continue
             key = _pause_key(failure)
-            is_recorded = key in pauses and pauses[key].ended_at >= failure.failed_at  # `ended_at` is a failure's time
+            is_recorded = key in pauses and pauses[key].failed_at >= failure.failed_at
             if is_recorded:
                 continue
 
@@ -145,7 +145,7 @@ class DriverFailureDetector:
             need = self._register_need(resource_of_pause_key(key))
             working_nodes = [registered for registered in pool_nodes if self._node_provides(registered.node, need)]
             has_recovered = any(working.claim.name == pause.claim for working in working_nodes)
-            has_newer_working_node = any(working.registered_at > pause.ended_at for working in working_nodes)
+            has_newer_working_node = any(working.registered_at > pause.failed_at for working in working_nodes)
             if has_recovered or has_newer_working_node:
                 pauses[key] = replace(pause, until=now)
 

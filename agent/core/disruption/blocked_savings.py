@@ -42,9 +42,9 @@ from agent.core.scheduling.node_affinity import node_affinity
 from agent.core.scheduling.node_fit import free_capacity_of, labels_as_requirements
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.inputs.observations import BlockedSavings
 from agent.model.kubernetes import Node, NodeClaim, NodePool, Pod
 from agent.model.names import PoolName
-from agent.model.plan import BlockedSavings
 from agent.model.resources import Resources
 from agent.model.times import HOURS_PER_MONTH
 

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from agent.model.ec2 import CapacityError
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 
 REBALANCE: Final = "RebalanceRecommendation"
 """The ``CapacityError.code`` of a recommendation. Other capacity errors have an EC2 error code there."""

@@ -18,7 +18,7 @@ move, and a taint that no move needs is removed in the next cycle.
 
 Two back-offs, both stored by the ReplicaSet's UID, limit retries: ``BackoffKind.SEPARATION`` starts with each release,
 and ``BackoffKind.SECOND_NODE`` when a launch is impossible or has not helped. A back-off's record outlasts it:
-``find_last`` also returns an expired one. Its ``ended_at`` is when the attempt was made, and ``until`` when the next
+``find_last`` also returns an expired one. Its ``failed_at`` is when the attempt was made, and ``until`` when the next
 one is allowed.
 """
 
@@ -66,7 +66,7 @@ MAX_DELAYED_LAUNCHES: Final = 30
 _RELEASE_RETRY_PERIOD: Final = timedelta(seconds=30)
 """How long a release is retried if the pod's update fails.
 
-It counts from ``ended_at`` of the ``SEPARATION`` back-off, which is the time at which the release was planned.
+It counts from ``failed_at`` of the ``SEPARATION`` back-off, which is the time at which the release was planned.
 """
 
 
@@ -188,7 +188,7 @@ def _owners_with_move_in_progress(cluster: ClusterState) -> Iterator[str]:
     snapshot = cluster.snapshot
     attempt_by_owner = backoffs.of_kind(backoffs.stored_in(snapshot), BackoffKind.SEPARATION)
     for owner_uid, attempt in attempt_by_owner.items():
-        if snapshot.now < attempt.ended_at + _RELEASE_RETRY_PERIOD:
+        if snapshot.now < attempt.failed_at + _RELEASE_RETRY_PERIOD:
             yield owner_uid
     for node in snapshot.nodes:
         if node.has_move_taint:
@@ -212,7 +212,7 @@ def _earliest_separation_time(cluster: ClusterState, replicas: ColocatedReplicas
 def _is_being_released(cluster: ClusterState, replicas: ColocatedReplicas) -> bool:
     """Return whether an earlier cycle has just planned the release, which the pod does not show yet."""
     attempt = backoffs.find_last(cluster.snapshot, BackoffKind.SEPARATION, replicas.youngest.owner_uid)
-    is_recent = attempt is not None and cluster.snapshot.now < attempt.ended_at + _RELEASE_RETRY_PERIOD
+    is_recent = attempt is not None and cluster.snapshot.now < attempt.failed_at + _RELEASE_RETRY_PERIOD
     return is_recent and replicas.node.has_move_taint
 
 

@@ -26,17 +26,15 @@ from agent.core.scheduling.pod_classification import is_pending, is_reschedulabl
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState, replacement_names_of
+from agent.model.inputs.observations import EvictedRequests
+from agent.model.inputs.stored_state import MovePeriod
 from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.names import NodeName
 from agent.model.reasons import Reason
-from agent.model.resources import ZERO, Resources
+from agent.model.resources import ZERO
 
 type _OwnerUid = str
 """The UID of a pod's controller."""
-type _Period = tuple[datetime, datetime]
-"""Start and end. The end is ``ONGOING`` during the evictions, and then ``MAX_JOB_BACKOFF`` after the last one."""
-type _EvictedPods = tuple[datetime, Resources]
-"""When a controller's pods were last seen on a draining node, and their largest requests."""
 
 ONGOING: Final = datetime(MAXYEAR - 1, 1, 1, tzinfo=UTC)
 """Stands for the end of a period while the controller still has pods on a node that is being drained.
@@ -50,8 +48,10 @@ _MAX_STORED_CONTROLLERS: Final = 2000
 # Pods that have just been moved
 
 
-def recent_moves(cluster: ClusterState) -> dict[_OwnerUid, _Period]:
+def recent_moves(cluster: ClusterState) -> dict[_OwnerUid, MovePeriod]:
     """Return each controller's recent period of evictions.
+
+    Its end is ``ONGOING`` during the evictions, and then ``MAX_JOB_BACKOFF`` after the last one.
 
     This is the next value of ``StoredState.recent_moves``. A period is kept for moveAgainAfterSeconds after its end,
     and for as long as a replacement pod is missing or not Ready.
@@ -63,26 +63,26 @@ def recent_moves(cluster: ClusterState) -> dict[_OwnerUid, _Period]:
             continue
         if pod.owner_uid in periods:
             start, _end = periods[pod.owner_uid]
-            periods[pod.owner_uid] = (min(drain_start, start), ONGOING)
+            periods[pod.owner_uid] = MovePeriod(min(drain_start, start), ONGOING)
         elif pod.ready:  # if the pod was already broken, a broken replacement says nothing about the move
-            periods[pod.owner_uid] = (drain_start, ONGOING)
+            periods[pod.owner_uid] = MovePeriod(drain_start, ONGOING)
 
     oldest_first = sorted(periods, key=lambda owner_uid: (periods[owner_uid], owner_uid))
     return {owner_uid: periods[owner_uid] for owner_uid in oldest_first[-_MAX_STORED_CONTROLLERS:]}
 
 
-def _periods_without_further_evictions(cluster: ClusterState) -> dict[_OwnerUid, _Period]:
+def _periods_without_further_evictions(cluster: ClusterState) -> dict[_OwnerUid, MovePeriod]:
     """Return the stored periods that still matter, as they would be if no more pods had to be evicted."""
     now = cluster.snapshot.now
     retention = timedelta(seconds=cluster.snapshot.settings.move_again_after_seconds)
-    periods: dict[_OwnerUid, _Period] = {}
+    periods: dict[_OwnerUid, MovePeriod] = {}
     for owner_uid, (start, end) in cluster.snapshot.configmap.stored.recent_moves.items():
         if end == ONGOING:
             # The period ends in the future, because a Job may delay its replacement pod.
             latest_replacement_at = now.replace(microsecond=0) + MAX_JOB_BACKOFF
-            periods[owner_uid] = (start, latest_replacement_at)
+            periods[owner_uid] = MovePeriod(start, latest_replacement_at)
         elif end > now - retention or replicas_of(cluster, owner_uid).lacks_replacement:
-            periods[owner_uid] = (start, end)
+            periods[owner_uid] = MovePeriod(start, end)
     return periods
 
 
@@ -108,7 +108,7 @@ def _will_be_recreated(pod: Pod) -> bool:
 # Moves after which the replacement pod stays Pending
 
 
-def evicted_requests(cluster: ClusterState) -> dict[_OwnerUid, _EvictedPods]:
+def evicted_requests(cluster: ClusterState) -> dict[_OwnerUid, EvictedRequests]:
     """Return the requests of the pods that are being evicted, or were evicted recently.
 
     This is the next value of ``InProcessState.evicted_requests``. ``backoffs_for_failed_moves`` compares the
@@ -116,7 +116,7 @@ def evicted_requests(cluster: ClusterState) -> dict[_OwnerUid, _EvictedPods]:
     """
     now = cluster.snapshot.now
     evicted = {
-        owner_uid: (seen_at, requests)
+        owner_uid: EvictedRequests(seen_at, requests)
         for owner_uid, (seen_at, requests) in cluster.snapshot.in_process_state.evicted_requests.items()
         if now - seen_at < MAX_JOB_BACKOFF
     }
@@ -127,12 +127,12 @@ def evicted_requests(cluster: ClusterState) -> dict[_OwnerUid, _EvictedPods]:
             continue
         for pod in cluster.pods_by_node.get(node.name, ()):
             if _will_be_recreated(pod):
-                _seen_at, largest_so_far = evicted.get(pod.owner_uid, (now, ZERO))
-                evicted[pod.owner_uid] = (now, pod.own_requests.max_with(largest_so_far))
+                _seen_at, largest_so_far = evicted.get(pod.owner_uid, EvictedRequests(now, ZERO))
+                evicted[pod.owner_uid] = EvictedRequests(now, pod.own_requests.max_with(largest_so_far))
     return evicted
 
 
-def backoffs_for_failed_moves(cluster: ClusterState, evicted: Mapping[_OwnerUid, _EvictedPods]) -> Backoffs:
+def backoffs_for_failed_moves(cluster: ClusterState, evicted: Mapping[_OwnerUid, EvictedRequests]) -> Backoffs:
     """Return a new back-off for each controller whose replacement pod cannot use the capacity planned for it.
 
     ``evicted`` is the result of ``evicted_requests``.
@@ -156,7 +156,7 @@ def backoffs_for_failed_moves(cluster: ClusterState, evicted: Mapping[_OwnerUid,
     return backoffs.by_stored_key(BackoffKind.MOVE, new_backoffs)
 
 
-def _why_move_failed(cluster: ClusterState, pod: Pod, evicted: Mapping[_OwnerUid, _EvictedPods]) -> str:
+def _why_move_failed(cluster: ClusterState, pod: Pod, evicted: Mapping[_OwnerUid, EvictedRequests]) -> str:
     """Return why a pending replacement pod cannot use its planned capacity, or "" if this is no such pod."""
     snapshot = cluster.snapshot
     owner_uid = pod.owner_uid

@@ -5,7 +5,7 @@ unhealthy too, and that would go on forever. So repairs are counted for each Nod
 ``node_rules.blocked_by_futile_repairs`` pauses them after ``MAX_FUTILE_REPAIRS``.
 
 The count is stored as a back-off, which survives a restart of the daemon. In it, ``tries`` is the count, ``claim`` is
-the NodeClaim that was repaired last, and ``ended_at`` is when that repair began.
+the NodeClaim that was repaired last, and ``failed_at`` is when that repair began.
 """
 
 from collections.abc import Iterable
@@ -16,8 +16,8 @@ from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.state import backoffs, node_health
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
+from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import NodeClaim
-from agent.model.plan import Backoff
 from agent.model.reasons import Reason
 
 MAX_FUTILE_REPAIRS: Final = 2
@@ -43,7 +43,7 @@ def replaces_repaired_node(claim: NodeClaim, repair: Backoff) -> bool:
     """Return whether the NodeClaim seems to have been launched to replace the node of the recorded repair."""
     if claim.meta.created_at is None or claim.name == repair.claim:
         return False
-    repair_began_at = repair.ended_at  # ``record_repairs`` writes the back-off at the start of the repair
+    repair_began_at = repair.failed_at  # ``record_repairs`` writes the back-off at the start of the repair
     launch_delay = claim.meta.created_at - repair_began_at
     return -_MAX_CLOCK_SKEW <= launch_delay <= _REPLACEMENT_WINDOW
 
@@ -51,7 +51,7 @@ def replaces_repaired_node(claim: NodeClaim, repair: Backoff) -> bool:
 def record_repairs(cluster: ClusterState, repaired: Iterable[Candidate]) -> Backoffs:
     """Return the back-offs to store for the repairs of these nodes, which are about to begin.
 
-    Call it in the cycle that starts the repairs. It sets ``Backoff.ended_at`` to now, and ``replaces_repaired_node``
+    Call it in the cycle that starts the repairs. It sets ``Backoff.failed_at`` to now, and ``replaces_repaired_node``
     takes that for their start.
     """
     records = {}

@@ -29,7 +29,7 @@ def should_try_switchover(
         # consolidation must not delay an update of the node.
         due_time_of = policy_of(reason).grace_period_start
         due_at = due_time_of(candidate.claim) if due_time_of is not None else None
-        has_become_due_since = due_at is not None and failed_switchover.ended_at < due_at <= cluster.snapshot.now
+        has_become_due_since = due_at is not None and failed_switchover.failed_at < due_at <= cluster.snapshot.now
         return is_node_pod_pdb and has_become_due_since
 
     if is_node_pod_pdb:

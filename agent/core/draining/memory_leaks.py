@@ -18,9 +18,11 @@ from agent.core.memory_usage.workload_peaks import MIB, find_fixed_leaks, outgro
 from agent.core.state.backoffs import BackoffKind, Backoffs, by_stored_key, of_kind, stored_in
 from agent.core.state.kubelet_evictions import memory_evictions_by_workload
 from agent.core.state.pod_owners import workload_key
+from agent.model.inputs.memory_usage import KubeletEviction
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
-from agent.model.plan import Backoff, KubeletEviction, Snapshot
 from agent.model.reasons import Reason, SchedulingFailure
 
 LEAK_BACKOFF: Final = BackoffKind.MEMORY_LEAK
@@ -37,7 +39,7 @@ LIMIT_CODES: Final = frozenset({"LimitExceeded", "MaxNodes", "MaxPricePerHour"})
 
 def find_leaks(snapshot: Snapshot) -> dict[str, datetime]:
     """Return the keys of the workloads that seem to leak, each with the time at which it last filled a node."""
-    filled_node_at = {workload: record.ended_at for workload, record in _active_records(snapshot).items()}
+    filled_node_at = {workload: record.failed_at for workload, record in _active_records(snapshot).items()}
     victims_of = memory_evictions_by_workload(snapshot)
     for workload, victims in victims_of.items():
         latest_victim = victims[-1]
@@ -69,7 +71,7 @@ def leak_records(snapshot: Snapshot) -> Backoffs:
     for workload, filled_at in find_leaks(snapshot).items():
         reason = Reason(LEAK_BACKOFF.code, describe_leak(workload))
         records[workload] = Backoff(
-            tries=1, ended_at=filled_at, until=filled_at + LEAK_BACKOFF.first_delay, reason=reason
+            tries=1, failed_at=filled_at, until=filled_at + LEAK_BACKOFF.first_delay, reason=reason
         )
     return by_stored_key(LEAK_BACKOFF, records)
 

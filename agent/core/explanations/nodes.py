@@ -27,9 +27,10 @@ from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import read_disruption_reason
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, RecordPodEvent
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.names import PodKey
-from agent.model.plan import Placement, Plan, Snapshot
+from agent.model.plan import Placement, Plan
 from agent.model.reasons import ReasonCode, describe_blocked_disruption
 from agent.model.user_messages import shell_quote
 

@@ -30,9 +30,10 @@ from agent.core.state.cron_windows import CronWindow, is_window_open, upcoming_w
 from agent.core.state.pod_owners import workload_key
 from agent.model import names
 from agent.model.actions import DisruptNode, Launch
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DisruptionBudget, Meta, NodePool, Pod, Toleration
 from agent.model.names import PodKey, PoolName
-from agent.model.plan import Placement, Plan, Snapshot
+from agent.model.plan import Placement, Plan
 from agent.model.reasons import BlockedNode, Reason, SchedulingFailure
 from agent.model.resources import ZERO
 

@@ -25,9 +25,10 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, Launch, RecordPodEvent, WritePoolStatus
 from agent.model.ec2 import Instance, InstanceType, Offering
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Condition, Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.names import ClaimName, NodeName, PodKey, ProviderId
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.reasons import BlockedNode
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
@@ -97,7 +98,7 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
         configmap=replace(snapshot.configmap, stored=plan.stored),
         # Earlier lookups in EC2 do not apply to simulated instances.
         # ``unwritten`` is stored state on its way to the ConfigMap. If set, it would override ``stored``.
-        in_process_state=replace(plan.in_process_state, empty_lookups={}, unwritten=None),
+        in_process_state=replace(plan.in_process_state, missed_listings={}, unwritten=None),
     )
 
 

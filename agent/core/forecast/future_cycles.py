@@ -19,9 +19,10 @@ from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.model import names
 from agent.model.actions import DisruptNode, Launch
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodeClaim, Placeholder
 from agent.model.names import PodKey, PoolName
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.reasons import BlockedNode, Reason, SchedulingFailure
 
 CYCLE_DURATION: Final = timedelta(minutes=3)

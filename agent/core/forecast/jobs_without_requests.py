@@ -21,7 +21,7 @@ from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload, may_run_o
 from agent.core.memory_usage.workload_peaks import pods_by_workload
 from agent.core.state.cluster import ClusterState
 from agent.core.state.pod_owners import top_owner
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 
 _MAX_NAMES_IN_MESSAGE: Final = 3
 

@@ -7,8 +7,9 @@ Nodes are chosen by requests alone. So a container that requests 256 MiB and has
 from collections.abc import Iterable, Mapping
 
 from agent.model.actions import Launch
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
-from agent.model.plan import Placement, Snapshot
+from agent.model.plan import Placement
 from agent.model.quantity import format_rounded
 from agent.model.resources import MEMORY
 

@@ -18,8 +18,9 @@ from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
 from agent.core.memory_usage.workload_peaks import MIB, compute_caps_mib, pods_by_workload, updated_peaks
 from agent.core.state.kubelet_evictions import recent_evictions
 from agent.core.state.pod_owners import TopOwner, top_owner, workload_key
+from agent.model.inputs.memory_usage import MemoryPeak
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
-from agent.model.plan import MemoryPeak, Snapshot
 
 NON_RECURRING_KINDS: Final = frozenset({"pod", "Job", "ReplicaSet", "Deployment", "StatefulSet", "DaemonSet", "Node"})
 """The kinds of owners that start no further run once their pods are gone. "pod" stands for a pod without an owner."""

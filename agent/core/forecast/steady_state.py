@@ -14,9 +14,9 @@ from agent.core.draining.single_replica_hand_over import is_released
 from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.scheduling.eviction_rules import group_pods_by_pdb
 from agent.core.scheduling.pod_classification import is_active
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName
-from agent.model.plan import Snapshot
 
 _MAX_SIMULATED_PODS: Final = 100
 """The most missing pods that are made up for a workload, so that a typo in its replicas cannot exhaust the memory."""

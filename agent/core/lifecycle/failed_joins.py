@@ -25,8 +25,9 @@ from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import NodeClaim
-from agent.model.plan import Backoff, Notice
+from agent.model.plan import Notice
 from agent.model.reasons import Reason
 
 _FAILURES_TO_AVOID_TYPE: Final = 3
@@ -173,7 +174,7 @@ def _stored_failures(cluster: ClusterState) -> dict[_LaunchTarget, Backoff]:
 def _working_targets(cluster: ClusterState, backoff: Backoff) -> Iterator[_LaunchTarget]:
     """Yield the target of each node that became ready while the back-off's instance was trying to join, or later."""
     registration_timeout = timedelta(seconds=cluster.snapshot.settings.registration_timeout_seconds)
-    attempt_began_at = backoff.ended_at - registration_timeout  # ``ended_at`` is when the instance failed
+    attempt_began_at = backoff.failed_at - registration_timeout
     for claim in cluster.snapshot.claims:
         if not claim.is_true("Initialized"):
             continue

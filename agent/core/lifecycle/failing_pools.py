@@ -3,7 +3,7 @@
 After a typo in userData, the old nodes keep working, and only the occasional replacement fails. Hours can pass between
 two attempts, and there may be no further one. So the failure is stored in the cluster until a node of the pool joins,
 or until an edit changes what the pool launches. This *record* is a ``Backoff`` only because back-offs are stored across
-restarts; it delays nothing. Its ``ended_at`` is the time of the last failure, ``joined`` is True if that node joined
+restarts; it delays nothing. Its ``failed_at`` is the time of the last failure, ``joined`` is True if that node joined
 but never became ready, and ``revision`` identifies what the pool launched at the time.
 
 A failure is not recorded if it says nothing about the next node:
@@ -29,8 +29,8 @@ from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState, hash_annotations
 from agent.model import names
 from agent.model.ec2 import NodeClass
+from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import NodeClaim, NodePool
-from agent.model.plan import Backoff
 from agent.model.reasons import Reason
 from agent.model.user_messages import shell_quote
 
@@ -94,7 +94,7 @@ def _next_record(
     revision = _revision(pool, node_class)
     if record is not None:
         is_edited = record.revision != revision
-        if is_edited or _has_worked_since(cluster, pool, record.ended_at, must_be_ready=record.joined):
+        if is_edited or _has_worked_since(cluster, pool, record.failed_at, must_be_ready=record.joined):
             record = None
 
     for failure in sorted(failures, key=lambda failure: (failure.ended_at, failure.claim.name)):

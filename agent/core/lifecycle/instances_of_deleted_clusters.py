@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 from agent.model import names
 from agent.model.commands import terminate_instances
 from agent.model.ec2 import Instance
-from agent.model.plan import Notice, Snapshot
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.plan import Notice
 from agent.model.reasons import Reason, pluralize
 
 _NANO_USD_PER_USD: Final = 1e9

@@ -50,7 +50,7 @@ def detect_pod_events(
         The actions that update lastPodEventTime, and the string to remember for each NodeClaim until the next cycle.
     """
     now = cluster.snapshot.now
-    previous_states = cluster.snapshot.in_process_state.pods
+    previous_states = cluster.snapshot.in_process_state.pod_digests
     actions = []
     next_states = {}
     for claim in cluster.snapshot.claims:

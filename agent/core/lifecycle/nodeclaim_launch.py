@@ -93,8 +93,8 @@ def _retry_step(
 ) -> ReconcileResult:
     """Return the step after a launch request that has produced no instance: send it again, wait, or make a new one."""
     snapshot = cluster.snapshot
-    # ``answers`` has EC2's last launch error. A restart loses it, and the stored request is then sent again.
-    last_error = snapshot.in_process_state.answers.get(claim.uid)
+    # A restart loses the error, and the stored request is then sent again.
+    last_error = snapshot.in_process_state.launch_errors.get(claim.uid)
     if last_error is None or last_error.attempt < request.attempt:  # no response to the latest attempt
         return _resend_step(cluster, claim, request, deadline)
     retry_at = last_error.retry_at
@@ -185,7 +185,7 @@ def _new_attempt_step(cluster: ClusterState, claim: NodeClaim, attempt: int) -> 
 
 def _no_offering_step(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult:
     """Return the step that deletes a NodeClaim for which no offering is left, quoting EC2's last error."""
-    last_error = cluster.snapshot.in_process_state.answers.get(claim.uid)
+    last_error = cluster.snapshot.in_process_state.launch_errors.get(claim.uid)
     if last_error is not None and not last_error.capacity:
         return delete_step(
             claim, "LaunchFailed", f"EC2 rejects every offering of this NodeClaim ({last_error.message})"

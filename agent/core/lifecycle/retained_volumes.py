@@ -11,7 +11,8 @@ from typing import Final
 from agent.model import names
 from agent.model.commands import aws
 from agent.model.ec2 import RetainedVolume
-from agent.model.plan import Notice, Snapshot
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.plan import Notice
 from agent.model.reasons import Reason, pluralize
 from agent.model.times import HOURS_PER_MONTH
 from agent.model.user_messages import shell_quote

@@ -32,9 +32,11 @@ from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.inputs.observations import UnboundPlacement
+from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.names import NodeName, PodKey
-from agent.model.plan import Backoff, Placement, UnboundPlacement
+from agent.model.plan import Placement
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import Requirement
 
@@ -174,12 +176,12 @@ def pods_to_retry(cluster: ClusterState) -> dict[PodKey, LaunchRetry]:
 
     retries: dict[PodKey, LaunchRetry] = {}
     # The oldest rejection comes first, so that a pod that is rejected later gets no second node for the same workload.
-    for pod in sorted(rejected_pods, key=lambda pod: (backoff_of(pod).ended_at, pod.key)):
+    for pod in sorted(rejected_pods, key=lambda pod: (backoff_of(pod).failed_at, pod.key)):
         backoff = backoff_of(pod)
         if workload_id_of(pod) in retried_workloads or pod.gang or not is_pending(pod) or backoff.until <= now:
             continue
         retried_workloads.add(workload_id_of(pod))
-        rejected_at = backoff.ended_at  # the time of the failure, not the end of the back-off
+        rejected_at = backoff.failed_at
         tried_hosts = sorted(
             hostnames[name] for name, since in schedulable_since_by_node.items() if since <= rejected_at
         )

@@ -18,8 +18,8 @@ from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import NodeClaim
-from agent.model.plan import Backoff
 from agent.model.reasons import Reason
 
 _EARLY_ENDS_TO_AVOID: Final = 2
@@ -80,12 +80,12 @@ def capacity_to_avoid(cluster: ClusterState) -> Iterator[tuple[CapacityError, Re
 def _has_survived(cluster: ClusterState, claim: NodeClaim, backoff: Backoff) -> bool:
     """Return whether the node has run for ``MIN_SUCCESSFUL_UPTIME``.
 
-    A node that was already that old at the back-off's last failure (``ended_at``) does not count.
+    A node that was already that old at the back-off's last failure (``failed_at``) does not count.
     """
     initialized_at = initialized_since(claim)
     if initialized_at is None or claim.interruption is not None or claim.meta.deleted_at is not None:
         return False
-    is_recent_enough = initialized_at > backoff.ended_at - MIN_SUCCESSFUL_UPTIME
+    is_recent_enough = initialized_at > backoff.failed_at - MIN_SUCCESSFUL_UPTIME
     return is_recent_enough and cluster.snapshot.now - initialized_at >= MIN_SUCCESSFUL_UPTIME
 
 

@@ -23,9 +23,10 @@ from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import DaemonSet, Node, NodeClaim, Pod
 from agent.model.labels import LABELS_SET_AT_LAUNCH
-from agent.model.plan import Backoff, Notice
+from agent.model.plan import Notice
 from agent.model.reasons import Reason
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement

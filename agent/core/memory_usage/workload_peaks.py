@@ -28,8 +28,9 @@ from agent.core.state.kubelet_evictions import (
     usable_memory_bytes,
 )
 from agent.core.state.pod_owners import revision_of, workload_key
+from agent.model.inputs.memory_usage import KubeletEviction, MemoryPeak, MemoryPeaksByWorkload
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
-from agent.model.plan import KubeletEviction, MemoryPeak, MemoryPeaksByWorkload, Snapshot
 
 MIB: Final = 1 << 20
 PEAK_RETENTION: Final = timedelta(days=7)

@@ -37,8 +37,8 @@ from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.verification.gangs import check_gangs_can_start
+from agent.model.inputs.stored_state import Backoff
 from agent.model.names import PodKey
-from agent.model.plan import Backoff
 from agent.model.reasons import Reason, SchedulingFailure, pluralize
 from agent.model.resources import Resources
 

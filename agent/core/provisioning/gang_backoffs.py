@@ -20,8 +20,9 @@ from agent.core.scheduling.pod_classification import PREEMPTION_TIMEOUT, is_expe
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind
 from agent.core.state.cluster import ClusterState
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Pod
-from agent.model.plan import Backoff, Snapshot
 from agent.model.reasons import Reason, format_duration
 
 _TOO_FEW_PODS: Final = "GangTooSmall"

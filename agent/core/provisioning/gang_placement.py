@@ -19,8 +19,8 @@ from agent.core.scheduling.node_affinity import with_node_requirement
 from agent.core.scheduling.requirements import normalize_label_key
 from agent.core.state import backoffs, node_health
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, Pod
-from agent.model.plan import Snapshot
 from agent.model.resources import DEVICE_RESOURCE_PREFIX
 from agent.model.scheduling_constraints import PodAffinityTerm, PreferredTerm, Requirement
 

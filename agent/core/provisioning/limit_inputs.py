@@ -12,9 +12,9 @@ from agent.core.lifecycle.orphaned_instances import find_orphans, untagged_nodes
 from agent.core.provisioning.limits import LAUNCH_RATE_WINDOW
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Meta, NodeClaim
 from agent.model.names import ClassName, PoolName
-from agent.model.plan import Snapshot
 from agent.model.scheduling_constraints import Requirement
 
 _INSTANCE_LABELS: Final = (names.INSTANCE_TYPE, names.ZONE, names.CAPACITY_TYPE)
@@ -29,7 +29,7 @@ def recent_launch_times(snapshot: Snapshot) -> tuple[datetime, ...]:
     """
     now = snapshot.now
     from_process = [
-        launched_at for launched_at in snapshot.in_process_state.launches if now - launched_at < LAUNCH_RATE_WINDOW
+        launched_at for launched_at in snapshot.in_process_state.launch_times if now - launched_at < LAUNCH_RATE_WINDOW
     ]
     from_claims = []
     for claim in snapshot.claims:

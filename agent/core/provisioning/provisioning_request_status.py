@@ -75,7 +75,7 @@ class ProvisioningRequestUpdates(msgspec.Struct, frozen=True):
 def plan_request_updates(cluster: ClusterState, scheduled: SchedulingResult) -> ProvisioningRequestUpdates:
     """Return this cycle's actions for ProvisioningRequests: updating their conditions and uncordoning their nodes."""
     snapshot = cluster.snapshot
-    if not snapshot.requests and not any(map(booked_for, snapshot.claims)):
+    if not snapshot.provisioning_requests and not any(map(booked_for, snapshot.claims)):
         return ProvisioningRequestUpdates()
 
     status_writes = []
@@ -84,7 +84,7 @@ def plan_request_updates(cluster: ClusterState, scheduled: SchedulingResult) -> 
             status_writes.append(write)
     uncordons, wake_times = plan_uncordons(cluster, scheduled.placements)
 
-    for request in snapshot.requests:
+    for request in snapshot.provisioning_requests:
         if not request.is_finished and request.deadline is not None:
             wake_times.append(request.deadline)
     next_at = min((time for time in wake_times if time > snapshot.now), default=None)
@@ -95,7 +95,7 @@ def request_progress(
     cluster: ClusterState, placements: Iterable[Placement], failures: Iterable[SchedulingFailure]
 ) -> list[RequestProgress]:
     """Return the progress of every request that is not being deleted, given the result of a plan for this cluster."""
-    if not cluster.snapshot.requests:
+    if not cluster.snapshot.provisioning_requests:
         return []
     active_by_key = {active.request.key: active for active in active_requests(cluster)}
     placement_by_pod = {placement.pod: placement for placement in placements}
@@ -103,7 +103,7 @@ def request_progress(
     ready_names = find_ready_node_names(cluster) if active_by_key else frozenset()
 
     progress = []
-    for request in cluster.snapshot.requests:
+    for request in cluster.snapshot.provisioning_requests:
         if request.meta.deleted_at is not None:
             continue
         active = active_by_key.get(request.key)

@@ -31,9 +31,9 @@ from agent.core.scheduling.pod_classification import find_pending_pods, is_activ
 from agent.core.scheduling.taints import UNSCHEDULABLE, awaits_taint_removal, booking_taint
 from agent.core.state.cluster import ClusterState, StateNode
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodeClaim, Placeholder, Pod, Toleration
 from agent.model.names import PodKey
-from agent.model.plan import Snapshot
 from agent.model.provisioning_requests import ATOMIC, ProvisioningRequest
 from agent.model.reasons import Reason, SchedulingFailure, pluralize
 
@@ -63,7 +63,7 @@ class ActiveRequest(msgspec.Struct, frozen=True):
 def active_requests(cluster: ClusterState) -> list[ActiveRequest]:
     """Return the requests that need capacity now, with their pods, oldest first."""
     snapshot = cluster.snapshot
-    requests = [request for request in snapshot.requests if _is_request_active(request, snapshot.now)]
+    requests = [request for request in snapshot.provisioning_requests if _is_request_active(request, snapshot.now)]
     if not requests:
         return []
     requests.sort(key=lambda request: (request.meta.created_at or snapshot.now, request.key))
@@ -124,7 +124,7 @@ def with_merged_pod_sets(snapshot: Snapshot) -> Snapshot:
 def _provisioned_requests_newest_first(snapshot: Snapshot) -> list[tuple[datetime, ProvisioningRequest]]:
     """Return Joinery's provisioned requests that have not finished, each with the time when it was provisioned."""
     provisioned = []
-    for request in snapshot.requests:
+    for request in snapshot.provisioning_requests:
         condition = request.condition("Provisioned") if request.is_true("Provisioned") else None
         if condition is None or condition.last_transition is None:
             continue
@@ -263,7 +263,7 @@ def with_bookings(cluster: ClusterState, inputs: SchedulingInput) -> SchedulingI
     For planning, the node's cordon is replaced by a taint that only these pods tolerate. If the request has ended, the
     node takes any pod.
     """
-    if not cluster.snapshot.requests and not any(map(booked_for, cluster.snapshot.claims)):
+    if not cluster.snapshot.provisioning_requests and not any(map(booked_for, cluster.snapshot.claims)):
         return inputs
     atomic_requests = {
         active.request.key: active for active in active_requests(cluster) if active.request.provisioning_class == ATOMIC

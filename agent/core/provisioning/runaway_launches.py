@@ -29,9 +29,10 @@ from agent.core.scheduling.taints import (
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
+from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Node, NodeClaim, NodePool, Pod, Taint
 from agent.model.names import PodKey
-from agent.model.plan import Backoff, Notice
+from agent.model.plan import Notice
 from agent.model.reasons import Reason
 
 _MAX_TAINTED_NODES: Final = 2
@@ -104,8 +105,8 @@ def find_undeclared_taints(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[
         key = f"{pool.name}/{repelled.taint.key}"  # stored, so a new format would restart the counts
         record = changed_records.get(key) or stored_records.get(key)
         # A record names the last node that it has counted, so that each node counts once however often it is seen.
-        # ``_count_tainted_node`` stores that node's join time as ``ended_at``.
-        if record is None or join_order(repelled) > (record.ended_at, record.claim):
+        # ``_count_tainted_node`` stores that node's join time as ``failed_at``.
+        if record is None or join_order(repelled) > (record.failed_at, record.claim):
             record = _count_tainted_node(cluster, pool, repelled, record)
             changed_records[key] = record
         records_of_present_taints[key] = record

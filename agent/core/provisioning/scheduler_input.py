@@ -34,9 +34,9 @@ from agent.core.scheduling.volume_limits import VolumeLimits
 from agent.core.scheduling.volumes import ANYWHERE, StorageIndex
 from agent.core.state.cluster import ClusterState, StateNode
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey, PoolName
-from agent.model.plan import Snapshot
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import Requirement
 

@@ -14,9 +14,10 @@ import msgspec
 from agent.core.state.cluster import StateNode
 from agent.model.actions import Launch
 from agent.model.ec2 import CapacityError, InstanceType, NodeClass
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.kubernetes import RESOURCE_CLAIMS_FIELD, DaemonSet, NodeClaim, NodePool, Pod
 from agent.model.names import ClassName, PodKey, PoolName
-from agent.model.plan import DecisionSettings, Placement
+from agent.model.plan import Placement
 from agent.model.reasons import Reason, SchedulingFailure
 
 

@@ -19,9 +19,9 @@ from agent.core.scheduling.selectors import PodSelector, SelectorRegistry, known
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.ec2 import Offering
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
-from agent.model.plan import Snapshot
 from agent.model.scheduling_constraints import PodAffinityTerm, Requirement, TopologySpread
 
 _Term = PodAffinityTerm | TopologySpread

@@ -20,9 +20,9 @@ from agent.core.scheduling.unrepeatable_work import never_started
 from agent.core.state.cluster import ClusterState
 from agent.core.state.local_volumes import LocalVolume
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodeClaim, Pod, Taint
 from agent.model.names import NodeName, PodKey
-from agent.model.plan import Snapshot
 
 PREEMPTION_TIMEOUT: Final = timedelta(minutes=2)
 """How long Joinery waits for a preempted pod to terminate. After that, a new node may well be ready sooner."""

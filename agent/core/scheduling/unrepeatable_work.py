@@ -14,8 +14,8 @@ from typing import Final
 from agent.core.scheduling.do_not_disrupt import is_annotated_safe_to_evict
 from agent.core.scheduling.taints import tolerates
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Job, Node, Pod, Taint
-from agent.model.plan import Snapshot
 from agent.model.times import parse_time
 
 POD_START_TIMEOUT: Final = timedelta(hours=1)

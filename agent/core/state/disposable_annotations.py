@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from agent.core.state.pod_owners import top_owner
 from agent.model import names
 from agent.model.commands import Command, annotate, mark_disposable
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Meta, NodeClaim, Pod
-from agent.model.plan import Snapshot
 
 _WATCHED_KINDS: Final = frozenset({"Deployment", "StatefulSet", "ReplicaSet", "Job", "Pod"})
 """The kinds of workloads whose own annotations Joinery can read. Others have to be marked from their Namespace."""

@@ -9,8 +9,8 @@ from typing import Final
 
 from agent.core.state import node_health
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Meta, Node, NodeClaim
-from agent.model.plan import Snapshot
 
 STILL_BLOCKED_BY_DATA: Final = "data"
 """The value of the annotation ``names.BLOCKED_BY_DATA_UNTIL`` until the time at which the block ended is known."""

@@ -14,8 +14,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Meta, Node, Pod
-from agent.model.plan import Snapshot
 from agent.model.times import parse_time, rfc3339
 
 _MAX_CLOCK_SKEW: Final = timedelta(days=1)

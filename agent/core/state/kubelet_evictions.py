@@ -22,9 +22,10 @@ from agent.core.state.failing_pods import is_stably_ready
 from agent.core.state.pod_owners import revision_of, top_owner, workload_key
 from agent.model import names
 from agent.model.ec2 import SYSTEM_MEMORY_MIB
+from agent.model.inputs.memory_usage import KubeletEviction
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import NodeName
-from agent.model.plan import KubeletEviction, Snapshot
 from agent.model.quantity import parse_amount
 
 EVICTION_SERIES_WINDOW: Final = timedelta(hours=1)

@@ -32,8 +32,8 @@ from agent.core.state.disruption_times import (
 )
 from agent.model import names
 from agent.model.ec2 import Instance
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, NodeClaim, NodePool, Pod
-from agent.model.plan import Snapshot
 from agent.model.reasons import Reason
 
 SPOT_NOTICE: Final = timedelta(seconds=150)

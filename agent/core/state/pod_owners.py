@@ -8,8 +8,8 @@ follows the owner references up to the topmost owner that the snapshot (Joinery'
 from typing import NamedTuple
 
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
-from agent.model.plan import Snapshot
 
 
 class TopOwner(NamedTuple):

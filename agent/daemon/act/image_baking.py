@@ -36,8 +36,8 @@ from agent.model import actions as a
 from agent.model import names
 from agent.model.baking import BAKED_CONDITION, BakedImage, BakeRecord, read_bake_records
 from agent.model.ec2 import CapacityError, LaunchRequest
+from agent.model.inputs.action_result import ActionResult
 from agent.model.kubernetes import Condition
-from agent.model.plan import ActionResult
 
 log = structlog.get_logger(__name__)
 

@@ -29,8 +29,9 @@ from agent.daemon.act.effect_registry import EffectContext
 from agent.model import names
 from agent.model.actions import ObjectRef
 from agent.model.ec2 import CapacityError, Instance, LaunchRequest
+from agent.model.inputs.action_result import ActionResult
+from agent.model.inputs.observations import LastLaunchError
 from agent.model.names import PoolName
-from agent.model.plan import ActionResult, LastLaunchError
 from agent.model.reasons import Reason, ReasonCode
 
 log = structlog.get_logger(__name__)

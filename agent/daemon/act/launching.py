@@ -35,9 +35,9 @@ from agent.kube import errors as kube
 from agent.model import names
 from agent.model.actions import AdoptMachine, ContinueLaunch, Launch, NodeClaimDraft, ObjectRef, RecordLaunch
 from agent.model.ec2 import DEDICATED, CapacityType, FleetOverride, LaunchRequest
+from agent.model.inputs.action_result import ActionResult
 from agent.model.kubernetes import Condition, NodeClaim
 from agent.model.names import ClassName, PoolName
-from agent.model.plan import ActionResult
 from agent.model.scheduling_constraints import single_required_value
 
 ENCLAVE_RESOURCE = "eks.amazonaws.com/nitro-sandbox"

@@ -37,9 +37,10 @@ from agent.daemon.watches import CLAIMS, NODES
 from agent.kube.errors import KubeError, Retryable
 from agent.model import names
 from agent.model.ec2 import CapacityError, Instance
+from agent.model.inputs.action_result import ActionResult
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, NodeClaim
 from agent.model.names import InstanceId
-from agent.model.plan import ActionResult, Snapshot
 from agent.model.reasons import Reason
 from agent.model.target_groups import target_groups_in
 from agent.settings import Settings

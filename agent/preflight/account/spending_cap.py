@@ -13,7 +13,7 @@ from agent.aws.errors import AwsError, Denied, NoCredentials, translate_errors
 from agent.aws.orphaned_instance_prices import price_instances_of_earlier_clusters
 from agent.aws.price_table import bundled_price_table
 from agent.kube.raw_objects import uid_of_cluster
-from agent.model.plan import ClusterIdentity, Snapshot
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
 from agent.preflight.account.suggested_iam_statements import fix_for
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding

@@ -28,7 +28,7 @@ from agent.core.forecast.fixed_workers.keep_reasons import KeepCause
 from agent.core.forecast.missing_requests import pods_without_memory_request
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.model import names
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.report import status_document
 from agent.report.costs.advice import CostAdvice, SavingStep
 from agent.report.costs.closing_hours import local_time_zone

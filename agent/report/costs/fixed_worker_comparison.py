@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from agent.model.actions import Launch
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.report import status_document
 from agent.report.formatting.json_output import nano_usd_to_dollars
 from agent.report.formatting.money_and_units import usd

@@ -7,7 +7,7 @@ saving is shown together with that time: as measured in this cluster if possible
 from statistics import median_high
 
 from agent.manifests.userdata_checks.ami_families import AMI_FAMILIES
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.pod_wait_times import ESTIMATED_WAIT_SECONDS
 from agent.model.reasons import format_duration, pluralize
 from agent.report.status_document import StatusDocument

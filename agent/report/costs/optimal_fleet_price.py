@@ -15,7 +15,11 @@ from agent.core.scheduling.offerings import price_of
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import DisruptNode
-from agent.model.plan import DecisionSettings, InProcessState, Plan, Snapshot, StateConfigMap
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
+from agent.model.plan import Plan
 from agent.report.records.dry_run_totals import fixed_nodes
 
 _UNLIMITED: Final = 1_000_000_000

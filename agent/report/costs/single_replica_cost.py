@@ -39,8 +39,8 @@ from agent.core.forecast.future_cycles import Forecast, run_forecast
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import DisruptNode
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
-from agent.model.plan import Snapshot
 from agent.model.reasons import pluralize
 from agent.model.user_messages import shell_quote
 from agent.report.costs.shared_phrases import format_monthly

@@ -23,7 +23,7 @@ from agent.core.forecast.effects_on_workloads import WorkloadAssessment, assess_
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.commands import Command
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.reasons import pluralize
 from agent.model.user_messages import wrap_message
 from agent.report.costs.deploying_tools import detect_deploying_tool

@@ -12,7 +12,8 @@ from agent.core.explanations.instances_without_pods import describe_builder_inst
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import LaunchBuilder
 from agent.model.baking import BASE_IMAGE, read_bake_records
-from agent.model.plan import Plan, Snapshot
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.plan import Plan
 from agent.report import status_document
 from agent.report.formatting.json_output import Json, nano_usd_to_dollars
 

@@ -21,8 +21,10 @@ from agent.model import names
 from agent.model.actions import Launch
 from agent.model.burstable import BASELINE_PERCENT_BY_SIZE, SURPLUS_NANO_USD, has_unknown_credits, t2_baseline_percent
 from agent.model.ec2 import SYSTEM_MEMORY_MIB, InstanceType
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodePool
-from agent.model.plan import DecisionSettings, Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.reasons import pluralize
 from agent.report.plans.plan_text import format_hourly_price
 

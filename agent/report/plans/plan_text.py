@@ -29,9 +29,10 @@ from agent.core.scheduling.pod_classification import find_pending_pods
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, Launch
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Placeholder, Pod
 from agent.model.names import ClaimName, PodKey
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.provisioning_requests import request_key_of_placeholder
 from agent.model.reasons import BlockedNode, SchedulingFailure, describe_blocked_disruption, pluralize
 from agent.report.formatting.json_output import nano_usd_to_dollars
@@ -238,7 +239,7 @@ def _placement_rows(plan: Plan) -> list[Row]:
 
 def _request_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
     """Return a row for each ProvisioningRequest, except those that had finished before this plan."""
-    if not snapshot.requests:
+    if not snapshot.provisioning_requests:
         return []
     rows = []
     for progress in request_progress(ClusterState.of(snapshot), plan.placements, plan.scheduling_failures):

@@ -13,8 +13,8 @@ from typing import Final
 from agent.core.draining.fixed_workers import drain_completion_time, is_drained_fixed_worker, is_uncordoned_after_drain
 from agent.model import names
 from agent.model.commands import protect_nodes
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
-from agent.model.plan import Snapshot
 from agent.model.reasons import pluralize
 from agent.model.user_messages import shell_quote
 from agent.report.status_document import HOURS_PER_MONTH, FleetNode, Problem

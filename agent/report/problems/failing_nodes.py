@@ -15,8 +15,9 @@ from agent.core.scheduling.pod_classification import is_expendable
 from agent.core.state.cluster import ClusterState
 from agent.core.state.kubelet_evictions import EVICTION_SERIES_WINDOW, is_for_memory
 from agent.model import names
+from agent.model.inputs.memory_usage import KubeletEviction
 from agent.model.kubernetes import Node, Pod
-from agent.model.plan import KubeletEviction, Plan
+from agent.model.plan import Plan
 from agent.model.reasons import pluralize
 from agent.model.scheduling_constraints import single_required_value
 from agent.model.user_messages import quote_output, shell_quote

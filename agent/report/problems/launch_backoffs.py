@@ -14,7 +14,8 @@ from agent.core.lifecycle.launch_backoff.workloads import workload_id_of
 from agent.core.state.backoffs import BackoffKind, kind_of, of_kind
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import INTERRUPTED
-from agent.model.plan import Backoff, Plan
+from agent.model.inputs.stored_state import Backoff
+from agent.model.plan import Plan
 from agent.model.reasons import Reason
 from agent.report.problems.capacity_errors import lacks_capacity
 from agent.report.problems.new_nodes import join_failures_by_pool

@@ -20,9 +20,10 @@ from agent.core.lifecycle.pod_network import network_test
 from agent.core.lifecycle.protected_mode import protected_mode_of
 from agent.core.state.backoffs import BackoffKind, of_kind
 from agent.core.state.cluster import ClusterState
+from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Condition, NodeClaim, NodePool
 from agent.model.names import ClaimName
-from agent.model.plan import Backoff, Plan
+from agent.model.plan import Plan
 from agent.model.reasons import format_duration
 from agent.model.user_messages import quote_output, shell_quote
 from agent.report.formatting.money_and_units import format_clock_time
@@ -65,10 +66,10 @@ def find_pod_network_problems(cluster: ClusterState, plan: Plan) -> Iterator[Pro
         if test_failure is None or pool is None:
             continue
         ready_times = (initialized_since(claim) for claim in cluster.snapshot.claims if claim.pool == pool.name)
-        if any(ready_at is not None and ready_at > backoff.ended_at for ready_at in ready_times):
+        if any(ready_at is not None and ready_at > backoff.failed_at for ready_at in ready_times):
             continue
         message = (
-            f"Joinery gave up on a new node at {format_clock_time(backoff.ended_at, plan.now)} UTC, because it failed "
+            f"Joinery gave up on a new node at {format_clock_time(backoff.failed_at, plan.now)} UTC, because it failed "
             f"the pod network test with {quote_output(test_failure.message)}; "
             f"{network_test.likely_causes(pool.node_class)}; to try again at once: `joinery resume`"
         )
@@ -179,7 +180,7 @@ def find_slow_node_problems(cluster: ClusterState, plan: Plan, nodes: Iterable[F
         if node.phase != "Launching":
             yield _slow_join_problem(cluster, node, claim, elapsed)
             continue
-        error = plan.in_process_state.answers.get(claim.uid)  # EC2's error for the latest launch attempt
+        error = plan.in_process_state.launch_errors.get(claim.uid)
         if error is not None and not error.capacity:  # after a lack of capacity, other offerings are tried at once
             message = f"EC2 has rejected {claim.name}'s launch for {elapsed}: {error.message}; see: `joinery check`"
             yield launch_rejected_problem("NodeClaim", claim.name, message)

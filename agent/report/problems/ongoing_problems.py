@@ -22,8 +22,9 @@ from msgspec.structs import replace
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state_in_configmap import must_store_orphans_first
 from agent.model.actions import DisruptNode
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Meta, Pod
-from agent.model.plan import Notice, Plan, Snapshot
+from agent.model.plan import Notice, Plan
 from agent.model.reasons import BlockedNode, SchedulingFailure
 
 type _Finding = SchedulingFailure | Notice | BlockedNode

@@ -27,9 +27,11 @@ from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
 from agent.core.state.kubelet_evictions import EVICTION_SERIES_WINDOW, OOM_KILLED, is_for_memory
 from agent.core.state.pod_owners import workload_key
+from agent.model.inputs.memory_usage import KubeletEviction
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName, NodeName
-from agent.model.plan import KubeletEviction, Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.reasons import pluralize
 from agent.report.formatting.money_and_units import format_clock_time, usd
 from agent.report.problems.node_problem_parts import build_node_problem, format_node_and_others

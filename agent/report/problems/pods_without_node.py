@@ -73,7 +73,7 @@ def _launch_errors_by_pod(cluster: ClusterState, plan: Plan, pod_keys: Container
         claim = cluster.claims_by_name.get(ClaimName(placement.claim or ""))
         if claim is None or claim.provider_id:
             continue  # the pod's target is not a NodeClaim that still waits for its instance
-        error = plan.in_process_state.answers.get(claim.uid)
+        error = plan.in_process_state.launch_errors.get(claim.uid)
         if error is not None and not error.capacity:  # after a lack of capacity, other offerings are tried at once
             messages[placement.pod] = f"{error.message}; see: `joinery check`"
     return messages

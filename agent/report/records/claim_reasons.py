@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from agent.model.actions import Action, Launch
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.names import ClaimName
-from agent.model.plan import Snapshot
 from agent.model.reasons import Reason
 from agent.report.records.cost_causes import CostCauses, LaunchCause
 

@@ -38,8 +38,8 @@ from agent.core.forecast.history_replay.start_times import RecordedStart, StartT
 from agent.core.lifecycle.startup_durations import measure_startup
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DaemonSet, Meta, Node, NodeClaim, Pod
-from agent.model.plan import Snapshot
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import PodAffinityTerm, Requirement, Selector, TopologySpread
 from agent.report.records.dry_run_totals import fixed_nodes, instance_type_of

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from agent.model.actions import Action
-from agent.model.plan import Plan, Snapshot
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.plan import Plan
 from agent.report.records.dry_run_totals import DryRunLine, line_for_plan
 from agent.report.records.jsonl_file import REPEAT_LINE_AFTER, JsonlFile, read_lines
 from agent.report.records.log_and_events import Publisher

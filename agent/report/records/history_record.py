@@ -29,7 +29,7 @@ import msgspec
 
 from agent.core.state.node_disruptions import NodeDisruption
 from agent.model import names
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.pod_changes import EVICTED, PodChange, ReplicaShortage, WorkloadWait, pods_evicted_by_cli
 from agent.model.pod_wait_times import PodWaitStats
 from agent.report.records.cost_baseline import CostBaseline, choose_baseline

@@ -29,9 +29,9 @@ from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.model import actions as a
 from agent.model import names, pod_changes
 from agent.model.actions import Action
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName
-from agent.model.plan import Snapshot
 from agent.model.pod_changes import ChangedPod, PodChange, ReplicaShortage
 from agent.model.reasons import Reason
 

@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 from agent.core.disruption.effects_on_pods import workload_name
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import LAUNCH_LEAD_TIME
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
-from agent.model.plan import Snapshot
 from agent.model.pod_changes import WorkloadWait
 from agent.model.pod_wait_times import WAIT_THRESHOLD_SECONDS, PodWaitStats
 

@@ -14,9 +14,9 @@ from agent.core.explanations.instances_without_pods import describe_test_node
 from agent.core.scheduling.pod_classification import pods_launched_for
 from agent.core.state.cluster import ClusterState, replacement_names_of
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodeClaim, Placeholder
 from agent.model.names import ClaimName, PodKey
-from agent.model.plan import Snapshot
 from agent.model.reasons import Reason
 from agent.report.plans.plan_text import describe_pods
 from agent.report.records.claim_reasons import ClaimReasons

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.reasons import pluralize
 from agent.report.formatting.causes import Cause, split_cause
 from agent.report.formatting.money_and_units import cause_name, format_clock_time, usd

@@ -18,8 +18,9 @@ from prometheus_client.registry import Collector
 from agent.core.state.backoffs import BackoffKind, of_kind
 from agent.model import names
 from agent.model.actions import DisruptNode
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.names import PoolName
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.report import status_document as doc
 from agent.report import status_problems
 

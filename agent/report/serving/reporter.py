@@ -28,7 +28,8 @@ from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.kube.running_controllers import LeaseSpec
 from agent.kube.status_configmap import read_lease_and_status_freshness, read_status
-from agent.model.plan import Plan, Snapshot
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.plan import Plan
 from agent.report.plans import snapshot_file
 from agent.report.problems import missing_leader
 from agent.report.problems.daemon_problems import (

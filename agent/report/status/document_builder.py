@@ -37,9 +37,10 @@ from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode
 from agent.model.commands import SWEEP_COMMAND
 from agent.model.ec2 import Instance
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, NodeClaim, NodePool, Pod
 from agent.model.names import PodKey, PoolName
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.reasons import describe_blocked_disruption, pluralize
 from agent.model.resources import ALLOCATION_RESOURCE_PREFIX, ZERO, Resources
 from agent.report import status_document as doc
@@ -198,8 +199,7 @@ def _node_rows(cluster: ClusterState, plan: Plan, prices: _OnDemandPrices) -> It
         instance = cluster.instances_by_id.get(instance_id)
         if instance is not None and instance.alive and instance_id not in listed_names:
             listed_names.add(instance_id)
-            # ``stored.instances`` lists the orphans that are left alone until the user sweeps or adopts them.
-            yield _orphan_row(instance, prices, awaits_approval=instance_id in plan.stored.instances)
+            yield _orphan_row(instance, prices, awaits_approval=instance_id in plan.stored.orphans_awaiting_user)
 
     yield from image_baking.builder_nodes(
         cluster, lambda instance_type, zone: _on_demand_price(prices, instance_type, zone)

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from agent.core.scheduling.pod_classification import name_stem
 from agent.manifests import YamlDocument
 from agent.manifests.validation.yaml_parser import YamlSyntaxError
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Job, Pod, Workload
-from agent.model.plan import Snapshot
 from agent.snapshot import watched_kinds
 from agent.snapshot.builder import build_snapshot
 from agent.snapshot.from_files.conversion import ConvertedObjects

@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 from agent.aws.price_table import PriceTable
 from agent.cli import root
 from agent.core.decide import decide
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.report.status import status_text
 from agent.report.status.document_builder import build_status_document
 from agent.report.status_document import StatusDocument
@@ -112,5 +112,5 @@ def test_status_shows_booked_nodes_and_request_that_needs_user_action() -> None:
     assert "Provisioned, its capacity is reserved until 12:10:00 UTC" in status_text.format_status(
         booked, status_text.Screen()
     )
-    too_large = fleet_of(build.snapshot(requests=(request(cpu="64"),)))
+    too_large = fleet_of(build.snapshot(provisioning_requests=(request(cpu="64"),)))
     assert "ProvisioningRequest default/train cannot get nodes" in status_and_headline(too_large)[1]

@@ -7,9 +7,9 @@ import msgspec
 from agent.core.admission.client_certificates import CLIENT_SIGNER
 from agent.model import names
 from agent.model.ec2 import Instance
+from agent.model.inputs.snapshot import ClusterIdentity
 from agent.model.kubernetes import CertificateRequest, Meta
 from agent.model.names import BOOTSTRAP_GROUP, InstanceId, InstanceTypeName, Zone
-from agent.model.plan import ClusterIdentity
 
 NOW = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 ID = "i-0123456789abcdef0"

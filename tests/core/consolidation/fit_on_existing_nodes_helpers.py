@@ -3,9 +3,9 @@
 import msgspec
 
 from agent.model.ec2 import InstanceType, Offering
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod, VolumeAttachment
 from agent.model.names import ClassName
-from agent.model.plan import Snapshot
 from agent.model.volumes import AttachLimits, PersistentVolume, PersistentVolumeClaim, StorageClass
 from tests.build import TYPES, ZONE_A, ZONE_C, instance_type, meta
 from tests.core.disruption.rules_disruption_helpers import Own, own, running, small, world

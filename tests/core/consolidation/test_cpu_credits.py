@@ -7,9 +7,10 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.model import names
+from agent.model.inputs.snapshot import FixedInstance
 from agent.model.kubernetes import Pod
 from agent.model.names import ClassName
-from agent.model.plan import FixedInstance, Plan
+from agent.model.plan import Plan
 from agent.model.scheduling_constraints import Requirement
 from tests.build import ZONE_A, instance_type
 from tests.core.disruption.rules_disruption_helpers import Own, going, kept, own, running, world

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.model import names
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.kubernetes import Service, Workload
-from agent.model.plan import DecisionSettings
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import ANY, going, kept, own, small, world

@@ -13,9 +13,10 @@ from agent.core.forecast.cluster_after_plan import simulate_plan
 from agent.core.forecast.future_cycles import CYCLE_DURATION
 from agent.model import names
 from agent.model.actions import DisruptNode
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DisruptionBudget
 from agent.model.names import ClassName, PodKey
-from agent.model.plan import DecisionSettings, Snapshot
 from agent.model.scheduling_constraints import PodAffinityTerm, PreferredTerm, Requirement, TopologySpread
 from tests.build import NOW, TYPES, ZONE_A, ZONE_C, instance_type, meta
 from tests.core.consolidation.consolidation_helpers import scattered

@@ -9,8 +9,9 @@ from agent.core.consolidation.validation import extract_consolidation
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DisruptionBudget
-from agent.model.plan import ConsolidationResult, Plan, Snapshot
+from agent.model.plan import ConsolidationResult, Plan
 from tests.build import meta, pod
 from tests.core.consolidation.consolidation_helpers import scattered
 from tests.core.disruption.rules_disruption_helpers import ANY, going, kept, own, running, small, world

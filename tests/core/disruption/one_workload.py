@@ -6,8 +6,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from agent.model import names
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodePool, Service, Workload
-from agent.model.plan import DecisionSettings, Snapshot
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import ANY, own, small, world

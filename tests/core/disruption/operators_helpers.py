@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 from agent.core.draining.workloads.workload_replicas import MAX_JOB_BACKOFF
-from agent.model.plan import ReplicasBeforeDrain, StateConfigMap, StoredState
+from agent.model.inputs.stored_state import MovePeriod, ReplicasBeforeDrain, StateConfigMap, StoredState
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import OLD, small
 
@@ -19,6 +19,7 @@ def after_move(replicas, seconds_ago=5):
     period = (left - timedelta(minutes=1), left + MAX_JOB_BACKOFF)
     return StateConfigMap(
         stored=StoredState(
-            recent_moves={"pg": period}, replicas_before_drain={"pg": ReplicasBeforeDrain(replicas, is_operator=True)}
+            recent_moves={"pg": MovePeriod(*period)},
+            replicas_before_drain={"pg": ReplicasBeforeDrain(replicas, is_operator=True)},
         )
     )

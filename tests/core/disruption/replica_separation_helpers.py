@@ -5,8 +5,8 @@ from datetime import timedelta
 from msgspec.structs import replace
 
 from agent.model import names
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.kubernetes import Service, Workload
-from agent.model.plan import DecisionSettings
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import ANY, OLD, own, running, world

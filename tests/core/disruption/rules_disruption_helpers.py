@@ -9,9 +9,10 @@ from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.ec2 import Instance, Offering
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DisruptionBudget, Node, NodeClaim, Pod, PodDisruptionBudget
 from agent.model.names import ClassName
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.scheduling_constraints import PodCount
 from tests.build import (
     NOW,

@@ -11,8 +11,8 @@ from agent.core.decide import decide
 from agent.core.disruption.colocation_notes import workload_notes
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Taint, Workload
-from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import Requirement, TopologySpread
 from agent.report.status.document_builder import build_status_document
 from agent.report.status.status_text import Screen, format_status

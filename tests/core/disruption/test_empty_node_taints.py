@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.model import actions as a
 from agent.model import names
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Job, Service
-from agent.model.plan import StateConfigMap
 from tests.build import NOW, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, gone, own, running, world
 

@@ -9,8 +9,8 @@ from agent.core.decide import decide
 from agent.core.scheduling.unrepeatable_work import arrived_after_finishing_taint
 from agent.model import names
 from agent.model.actions import SetFinishing
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import DaemonSet, Taint, Toleration, Workload
-from agent.model.plan import StateConfigMap
 from tests.build import NOW, ZONE_C, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, OLD, going, own, running, small, world
 

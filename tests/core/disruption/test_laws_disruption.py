@@ -12,8 +12,9 @@ from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import DisruptNode, Launch
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DisruptionBudget, Pod, PodDisruptionBudget
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.scheduling_constraints import Requirement
 from tests.build import TYPES, ZONE_A, ZONE_C, meta, pool
 from tests.core.disruption.rules_disruption_helpers import guard, own, running, world

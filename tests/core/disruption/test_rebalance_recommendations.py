@@ -9,7 +9,8 @@ from agent.core.disruption.rebalance_recommendations import REBALANCE
 from agent.core.state_in_configmap import plan_state_write
 from agent.kube.state_configmap import AT_RISK_KEY, decode_state_configmap
 from agent.model.ec2 import CapacityError
-from agent.model.plan import InProcessState, Snapshot
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.snapshot import Snapshot
 from tests.build import NOW, ZONE_A, pod, snapshot
 
 RISK = CapacityError("on-demand", NOW + timedelta(hours=1), "t3.medium", ZONE_A, code=REBALANCE)

@@ -15,8 +15,8 @@ from agent.core.state.backoffs import BackoffKind, of_kind
 from agent.core.state.cluster import ClusterState
 from agent.model import actions as a
 from agent.model import names
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import DisruptionBudget, Taint
-from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import PodAffinityTerm, Requirement
 from agent.report.plans.plan_text import render
 from tests.build import NOW, claim, meta

@@ -12,9 +12,11 @@ from agent.core.scheduling.pod_classification import eviction_cost
 from agent.model import names
 from agent.model.actions import DisruptNode, RelabelNode, UndisruptNode
 from agent.model.ec2 import CapacityReservation, Offering, Subnet
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.observations import LastLaunchError
 from agent.model.kubernetes import Condition, DisruptionBudget, Pod, Taint
 from agent.model.names import ClaimName, ClassName, PoolName
-from agent.model.plan import DecisionSettings, InProcessState, LastLaunchError
 from agent.model.scheduling_constraints import HostPort, Requirement
 from tests.build import (
     NOW,
@@ -388,7 +390,7 @@ def test_node_does_not_back_off_if_all_replacements_failed_for_lack_of_capacity(
         conditions=(*conditions(*READY, at=OLD), Condition("DisruptionReason", "True", "Expired", "", NOW)),
         taints=(Taint(names.DISRUPTED_TAINT, "NoSchedule"),),
     )
-    plan = decide(world(old, claims=(old.claim, *replacements), in_process_state=InProcessState(answers=answers)))
+    plan = decide(world(old, claims=(old.claim, *replacements), in_process_state=InProcessState(launch_errors=answers)))
     assert [a.claim.name for a in plan.actions if isinstance(a, UndisruptNode)] == ["workers-1"]
     assert ("replacement/workers-1" in plan.stored.backoffs) == backs_off
 

@@ -10,8 +10,10 @@ from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
 from agent.model.kubernetes import Condition, DisruptionBudget
-from agent.model.plan import DecisionSettings, InProcessState, Plan
+from agent.model.plan import Plan
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, node_class
 from tests.core.disruption.rules_disruption_helpers import ANY, HASHED, Own, going, kept, own, running, world
@@ -67,7 +69,7 @@ def test_node_needing_more_replacements_than_launch_rate_waits_for_full_minute_a
 ) -> None:
     large = own(1, *(running(name, cpu="1200m") for name in "abc"), kind="t3.xlarge", **due)
     limits = DecisionSettings(launches_per_minute=2, max_nodes=max_nodes)
-    plan = decide(world(large, pools=SMALLER, settings=limits, in_process_state=InProcessState(launches=launched)))
+    plan = decide(world(large, pools=SMALLER, settings=limits, in_process_state=InProcessState(launch_times=launched)))
     assert (len(going(plan)), len(plan.launches)) == ((1, 2) if goes else (0, 0))
     assert ("maxNodes" in kept(plan)) == (max_nodes == 3)
     assert ("launchesPerMinute allows only 2 new nodes per minute" in kept(plan)) == bool(launched)

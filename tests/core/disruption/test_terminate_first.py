@@ -9,8 +9,10 @@ import pytest
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
 from agent.model.kubernetes import DisruptionBudget
-from agent.model.plan import DecisionSettings, InProcessState, Plan
+from agent.model.plan import Plan
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, conditions, machine, pod, pool
 from tests.core.disruption.methods.repair_helpers import full, marked, reporting, sick, unready

@@ -12,8 +12,9 @@ from agent.core.explanations.nodes import explain_node
 from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.model import names
 from agent.model.actions import DeletePod, DisruptNode, EvictPod, SetFinishing, TerminateMachine
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import ClosedWindow, DisruptionBudget, Job, Pod, Taint, Toleration
-from agent.model.plan import Plan, StateConfigMap
+from agent.model.plan import Plan
 from agent.wire.jobs import job
 from tests.build import NOW, meta, pod, snapshot
 from tests.core.disruption.rules_disruption_helpers import ANY, Own, going, kept, own, running, small, world

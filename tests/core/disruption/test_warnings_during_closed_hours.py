@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
+from agent.model.inputs.stored_state import MovePeriod, ReplicasBeforeDrain, StateConfigMap, StoredState
 from agent.model.kubernetes import ClosedWindow, Taint
-from agent.model.plan import ReplicasBeforeDrain, StateConfigMap, StoredState
 from tests.build import NOW, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, own, world
 
@@ -21,7 +21,8 @@ def is_halted(now, *, pool=CLOSING, pending=(DATABASE,), started=(), moved_at=NO
     about = meta("web", namespace="default", created_at=moved_at)
     web = pod("web", cpu="100m", meta=about, owner_uid="web", started_at=moved_at, **fields)
     stored = StoredState(
-        recent_moves={"web": (moved_at, moved_at + 6 * MINUTE)}, replicas_before_drain={"web": ReplicasBeforeDrain(1)}
+        recent_moves={"web": MovePeriod(moved_at, moved_at + 6 * MINUTE)},
+        replicas_before_drain={"web": ReplicasBeforeDrain(1)},
     )
     fixed = {"claims": (), "instances": (), "configmap": StateConfigMap(stored=stored)}
     plan = decide(world(own(1, web, *started), pods=pending, pools=(pool,), now=now, **fixed))

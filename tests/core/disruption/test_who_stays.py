@@ -15,9 +15,11 @@ from agent.core.scheduling.pod_classification import eviction_cost
 from agent.kube.state_configmap import decode_state_configmap
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Condition, DisruptionBudget, Pod, Taint
 from agent.model.names import ClassName
-from agent.model.plan import DecisionSettings, Snapshot, StateConfigMap
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, TYPES, conditions, meta, pod
 from tests.core.disruption.rules_disruption_helpers import (

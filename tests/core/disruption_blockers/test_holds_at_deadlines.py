@@ -14,8 +14,9 @@ from agent.core.state.backoffs import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import CordonNode, DeleteClaim, DisruptNode
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import Backoff, MovePeriod, ReplicasBeforeDrain, StateConfigMap, StoredState
 from agent.model.kubernetes import ClosedWindow, Condition, Job, Service, Toleration, Workload
-from agent.model.plan import Backoff, ReplicasBeforeDrain, Snapshot, StateConfigMap, StoredState
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import LonghornReplica, PersistentVolume, PersistentVolumeClaim
@@ -76,7 +77,7 @@ def without_driver():
 def after_a_move():
     successor = replace(app("b", owner_uid="b"), ready=False, meta=meta("b", namespace="default", created_at=NOW))
     moved = StoredState(
-        recent_moves={"b": (NOW - MINUTE, NOW + MINUTE)}, replicas_before_drain={"b": ReplicasBeforeDrain(1)}
+        recent_moves={"b": MovePeriod(NOW - MINUTE, NOW + MINUTE)}, replicas_before_drain={"b": ReplicasBeforeDrain(1)}
     )
     return cluster(beside=[successor], configmap=StateConfigMap(stored=moved))
 

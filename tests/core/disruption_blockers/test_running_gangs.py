@@ -14,8 +14,11 @@ from agent.core.verification import PlanInvalid
 from agent.core.verification.gangs import check_gangs_not_split
 from agent.model import names
 from agent.model.actions import DisruptNode, UndisruptNode
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import DISRUPTED, Condition, DisruptionBudget, Pod
-from agent.model.plan import DecisionSettings, Plan, Snapshot, StateConfigMap
+from agent.model.plan import Plan
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import ANY, Own, going, kept, own, running, small, world
 from tests.core.disruption.terminate_first_helpers import REASONS, first, static

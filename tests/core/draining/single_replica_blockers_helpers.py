@@ -5,8 +5,8 @@ from datetime import timedelta
 
 from agent import wire
 from agent.core.decide import decide
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.kubernetes import Workload
-from agent.model.plan import DecisionSettings
 from agent.snapshot.services_and_controllers import make_selector_decoder
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import own, world

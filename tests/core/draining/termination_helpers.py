@@ -8,13 +8,13 @@ import msgspec
 from agent.core.decide import decide
 from agent.model import actions as a
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import (
     Node,
     NodeClaim,
     Pod,
     Taint,
 )
-from agent.model.plan import Snapshot
 from tests.build import NOW, claim, conditions, machine, meta, node, snapshot
 
 ID = machine().id

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import AdoptMachine, DeletePod
-from agent.model.plan import InProcessState
+from agent.model.inputs.in_process_state import InProcessState
 from tests.build import NOW, machine, meta
 from tests.core.disruption.rules_disruption_helpers import OLD, own, small, world
 

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import EvictPod, StampClaim
+from agent.model.inputs.stored_state import MovePeriod, ReplicasBeforeDrain, StateConfigMap, StoredState
 from agent.model.kubernetes import DISRUPTED, ClosedWindow, Condition, Workload
-from agent.model.plan import ReplicasBeforeDrain, StateConfigMap, StoredState
 from tests.build import NOW, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, OLD, guard, own, world
 
@@ -41,7 +41,8 @@ def plan_of(reason, old_pods, new_pods=(), *, minutes=2, served=None, annotation
     if served:
         record = ReplicasBeforeDrain(served, old.node.name if served == 1 else "")
         stored = StoredState(
-            recent_moves={"uid-web-abc": (NOW, NOW + 6 * MINUTE)}, replicas_before_drain={"uid-web-abc": record}
+            recent_moves={"uid-web-abc": MovePeriod(NOW, NOW + 6 * MINUTE)},
+            replicas_before_drain={"uid-web-abc": record},
         )
     about = {
         "claims": (claim,),

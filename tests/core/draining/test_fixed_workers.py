@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DeleteNode, RelabelNode
+from agent.model.inputs.snapshot import FixedInstance
 from agent.model.kubernetes import Node
-from agent.model.plan import FixedInstance
 from tests.build import NOW, ZONE_A, meta, snapshot
 
 CORDONED = {names.CORDONED_AT: NOW.isoformat()}

@@ -11,7 +11,8 @@ from agent.core.explanations.pods_and_nodepools import explain_pod, explain_pool
 from agent.core.memory_usage.workload_peaks import MIB
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
-from agent.model.plan import DecisionSettings, StateConfigMap
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.report.problems.detection import find_problems
 from tests.build import NOW, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, own, world

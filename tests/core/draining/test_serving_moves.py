@@ -15,8 +15,9 @@ from agent.core.explanations.nodes import explain_node
 from agent.core.state.cluster import ClusterState
 from agent.model import actions as a
 from agent.model import names
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.stored_state import Backoff, MovePeriod, ReplicasBeforeDrain, StateConfigMap, StoredState
 from agent.model.kubernetes import DISRUPTED, DISRUPTING, Condition, PodDisruptionBudget, Service, Taint, Workload
-from agent.model.plan import Backoff, DecisionSettings, ReplicasBeforeDrain, StateConfigMap, StoredState
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import HostPort, PodAffinityTerm, PodCount, Requirement, TopologySpread
 from agent.model.target_groups import TargetGroup
@@ -120,7 +121,7 @@ def kinds_of(found):
 
 def moved(since=0):
     """What the daemon has stored since it evicted the first replica."""
-    return StateConfigMap(stored=StoredState(recent_moves={"uid-web-abc": (at(since), at(since + 360))}))
+    return StateConfigMap(stored=StoredState(recent_moves={"uid-web-abc": MovePeriod(at(since), at(since + 360))}))
 
 
 def warnings(found):

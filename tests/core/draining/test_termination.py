@@ -10,6 +10,9 @@ from agent.core.decide import decide
 from agent.core.draining.termination.cleanup import OUT_OF_SERVICE
 from agent.model import actions as a
 from agent.model import names
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.observations import LastLaunchError
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import (
     Condition,
     NodeClaim,
@@ -20,7 +23,6 @@ from agent.model.kubernetes import (
     VolumeAttachment,
 )
 from agent.model.names import NodeName
-from agent.model.plan import InProcessState, LastLaunchError, Snapshot
 from agent.model.scheduling_constraints import PodCount
 from agent.model.volumes import PersistentVolume
 from tests.build import NOW, TYPES, amounts, claim, conditions, machine, meta, node, pod, snapshot
@@ -372,7 +374,7 @@ def test_finalizer_is_removed_at_once_if_ec2_rejected_the_launch() -> None:
     intent = '{"attempt":1,"template_id":"lt","template_version":"1","capacity_type":"on-demand","overrides":[]}'
     sent = claim(meta=msgspec.structs.replace(about, annotations={names.LAUNCH_INTENT: intent}))
     answer = LastLaunchError(1, "InsufficientInstanceCapacity", "none", True, NOW)
-    (found,) = steps(snapshot(claims=(sent,), in_process_state=InProcessState(answers={sent.uid: answer})))
+    (found,) = steps(snapshot(claims=(sent,), in_process_state=InProcessState(launch_errors={sent.uid: answer})))
     assert isinstance(found, a.RemoveFinalizer)
 
 

@@ -6,9 +6,9 @@ from agent.core.decide import decide
 from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED
 from agent.core.explanations.pods_and_nodepools import NodePoolExplanation, PodExplanation, explain_pod, explain_pool
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DisruptionBudget, Node, Pod, Taint
 from agent.model.names import PodKey
-from agent.model.plan import Snapshot
 from tests.build import GIB, ZONE_A, claim, conditions, machine, meta, node, pod, pool, snapshot
 
 INSTANCE = machine(1)

@@ -6,9 +6,9 @@ from agent.core.decide import decide
 from agent.core.forecast.cluster_after_plan import simulate_plan
 from agent.core.forecast.future_cycles import CYCLE_DURATION, run_forecast
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Condition, Pod, Taint
 from agent.model.names import NodeName
-from agent.model.plan import Snapshot
 from tests.build import NOW, conditions, pod, snapshot
 from tests.report.fleets import joined
 

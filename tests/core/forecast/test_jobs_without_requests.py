@@ -7,7 +7,8 @@ from agent.core.forecast.jobs_without_requests import find_unsized_jobs
 from agent.core.forecast.low_memory_requests import find_low_requests
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
 from agent.core.state.cluster import ClusterState
-from agent.model.plan import MemoryPeak, StateConfigMap
+from agent.model.inputs.memory_usage import MemoryPeak
+from agent.model.inputs.stored_state import StateConfigMap
 from tests.build import NOW, pod, snapshot
 from tests.core.forecast.fixed_workers.removable_workers_helpers import fixed
 

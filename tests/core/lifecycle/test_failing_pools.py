@@ -9,7 +9,7 @@ from agent.core.decide import decide
 from agent.core.state.backoffs import BackoffKind, of_kind
 from agent.model import names
 from agent.model.ec2 import Image
-from agent.model.plan import StateConfigMap
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, claim, conditions, failed_claim, failed_instance, machine, meta, node_class, pool, snapshot
 

@@ -8,8 +8,10 @@ import pytest
 
 from agent.core.decide import decide
 from agent.model import actions as a
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodeClaim, Pod
-from agent.model.plan import InProcessState, Plan, Snapshot
+from agent.model.plan import Plan
 from tests.build import NOW, claim, conditions, machine, meta, node, pod, snapshot
 
 LONG_AGO = NOW - timedelta(hours=1)

@@ -12,8 +12,10 @@ from agent.core.lifecycle.nodepool_status import recent_joins, status_writes
 from agent.core.nodeclaim_finalizers_and_conditions import MAX_WRITES_PER_CYCLE, plan_nodeclaim_updates
 from agent.core.state.cluster import ClusterState
 from agent.model import actions as a
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.observations import LastLaunchError
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Condition, NodeClaim, NodePool, Taint
-from agent.model.plan import InProcessState, LastLaunchError, Snapshot
 from tests.build import NOW, claim, conditions, machine, meta, node, node_class, pool, snapshot
 
 STEPS = conditions("Launched", "Registered", "Initialized")
@@ -95,7 +97,7 @@ def test_ready_condition_says_why_ec2_rejected_a_launch() -> None:
     own: NodeClaim = claim()
     answer = LastLaunchError(1, "UnauthorizedOperation", "not allowed", False, NOW, NOW + timedelta(minutes=2))
     assert written(snapshot(claims=(own,))) == {}
-    ready = written(snapshot(claims=(own,), in_process_state=InProcessState(answers={own.uid: answer})))["Ready"]
+    ready = written(snapshot(claims=(own,), in_process_state=InProcessState(launch_errors={own.uid: answer})))["Ready"]
     assert ready == Condition("Ready", "Unknown", "LaunchFailed", "not allowed")
 
 

@@ -12,9 +12,13 @@ from agent.core.state.backoffs import BackoffKind, of_kind
 from agent.model import actions as a
 from agent.model import names
 from agent.model.ec2 import FleetOverride, Instance, LaunchRequest
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.observations import LastLaunchError
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import NodeClaim, PodDisruptionBudget, Taint
 from agent.model.names import ClaimUid, InstanceTypeName, NodeName
-from agent.model.plan import InProcessState, LastLaunchError, Plan, Snapshot, StateConfigMap
+from agent.model.plan import Plan
 from tests.build import (
     NOW,
     TYPES,
@@ -129,7 +133,7 @@ def test_nodeclaim_with_an_action_in_progress_gets_no_other_action() -> None:
 
 def answer(attempt: int = 1, *, capacity: bool = True, **fields: Any) -> InProcessState:
     found = LastLaunchError(attempt, "InsufficientInstanceCapacity", "no capacity", capacity, NOW, **fields)
-    return InProcessState(answers={ClaimUid("uid-workers-1"): found})
+    return InProcessState(launch_errors={ClaimUid("uid-workers-1"): found})
 
 
 def test_after_a_definite_launch_error_the_next_attempt_builds_a_new_request() -> None:
@@ -321,7 +325,7 @@ def test_instance_missing_from_one_ec2_response_is_not_considered_terminated() -
     never = (pool(consolidate_after_seconds=None),)
     world = snapshot(claims=(old,), instances=(), nodes=(node(machine(), taints=()),), pools=never)
     assert steps(decide(world)) == []
-    seen_often = InProcessState(empty_lookups={ClaimUid("uid-workers-1"): 3})
+    seen_often = InProcessState(missed_listings={ClaimUid("uid-workers-1"): 3})
     found = step(msgspec.structs.replace(world, in_process_state=seen_often))
     assert isinstance(found, a.DeleteClaim)
 

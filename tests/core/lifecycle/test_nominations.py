@@ -6,9 +6,9 @@ import pytest
 
 from agent.core.decide import decide
 from agent.core.explanations.pods_and_nodepools import explain_pod
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DISRUPTED, Node, Taint
 from agent.model.names import NodeName, PodKey
-from agent.model.plan import Snapshot
 from tests.build import NOW, amounts, meta, pod, snapshot
 
 

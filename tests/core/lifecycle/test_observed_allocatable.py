@@ -6,8 +6,9 @@ from typing import Any
 import msgspec
 
 from agent.core.decide import decide
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
-from agent.model.plan import InProcessState, Snapshot
 from agent.model.resources import Resources
 from tests.build import NOW, TYPES, claim, machine, node, node_class, pod, snapshot
 

@@ -10,7 +10,11 @@ from agent.core.decide import decide
 from agent.model import actions as a
 from agent.model import names
 from agent.model.ec2 import Instance
-from agent.model.plan import DecisionSettings, InProcessState, Plan, Snapshot, StateConfigMap
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
+from agent.model.plan import Plan
 from tests.build import NOW, claim, machine, meta, node, pod, pool, snapshot
 
 LIVING = claim("workers-9", instance=machine(9, claim="workers-9"))
@@ -157,7 +161,7 @@ def test_orphans_awaiting_approval_are_not_touched_even_after_new_launches(lost:
     assert terminated(plan) == []
     assert not any(isinstance(x, a.AdoptMachine) for x in plan.actions)
     assert "SweepBrake" in [n.reason.code for n in plan.notices]
-    assert plan.stored.instances == tuple(m.id for m in machines)
+    assert plan.stored.orphans_awaiting_user == tuple(m.id for m in machines)
     until = bought.now + timedelta(minutes=10)
     for allowed in (StateConfigMap(sweep_until=until), StateConfigMap(adopt_until=until)):
         let_go = msgspec.structs.replace(allowed, stored=bought.configmap.stored)
@@ -171,7 +175,7 @@ def test_no_other_orphan_is_terminated_while_the_circuit_breaker_is_tripped() ->
     asked = world(first, claims=(), instances=(first,))
     later = held(asked, claims=(LIVING,), instances=(machine(9, claim="workers-9"), first, second))
     assert terminated(decide(later)) == []
-    assert decide(later).stored.instances == (first.id, second.id)
+    assert decide(later).stored.orphans_awaiting_user == (first.id, second.id)
 
 
 def test_nothing_is_launched_until_the_tripped_circuit_breaker_is_stored() -> None:

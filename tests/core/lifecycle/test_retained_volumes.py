@@ -4,7 +4,8 @@ from datetime import UTC, datetime
 
 from agent.core.lifecycle.retained_volumes import MAX_VOLUME_NOTICES, notices
 from agent.model.ec2 import RetainedVolume
-from agent.model.plan import ClusterIdentity, DecisionSettings, Snapshot
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
 
 
 def told(disks, **settings):

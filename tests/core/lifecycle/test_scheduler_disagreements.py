@@ -7,9 +7,10 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.core.explanations.pods_and_nodepools import explain_pod
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import PodKey
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from tests.build import NOW, amounts, meta, pod, snapshot
 
 LONG_AGO = NOW - timedelta(hours=1)

@@ -14,8 +14,8 @@ from agent.core.nodeclaim_finalizers_and_conditions import plan_nodeclaim_update
 from agent.model import names
 from agent.model.actions import WriteClaimStatus
 from agent.model.ec2 import Instance
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Condition, Node, NodeClaim, Pod
-from agent.model.plan import Snapshot
 from agent.report.plans.explain import node_json, node_text
 from agent.report.records.log_and_events import CycleLogger
 from agent.report.status.status_text import Screen, format_node_table, format_pool_table, format_status

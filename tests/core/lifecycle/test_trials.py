@@ -12,9 +12,12 @@ from agent.core.provisioning.nodeclaims import as_test_node
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, RegisterNode, SetProtectedMode
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import NodeClaim, NodePool
 from agent.model.names import PoolName
-from agent.model.plan import DecisionSettings, InProcessState, Snapshot, StateConfigMap
 from agent.model.times import rfc3339
 from agent.try_node.instance_choice import TrialSetupError, cheapest_launch
 from tests import build
@@ -59,7 +62,10 @@ def test_offering_with_a_recent_capacity_error_is_skipped() -> None:
         ({"settings": DecisionSettings(max_nodes=0)}, "maxNodes"),
         ({"settings": DecisionSettings(max_price_nano_usd=50_000_000)}, "maxPricePerHour"),
         (
-            {"settings": DecisionSettings(launches_per_minute=1), "in_process_state": InProcessState(launches=(NOW,))},
+            {
+                "settings": DecisionSettings(launches_per_minute=1),
+                "in_process_state": InProcessState(launch_times=(NOW,)),
+            },
             "launchesPerMinute",
         ),
         ({"pools": (build.pool(limits={"cpu": 1000}),)}, "raise spec.limits"),

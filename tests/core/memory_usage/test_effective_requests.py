@@ -15,8 +15,11 @@ from agent.core.state_in_configmap import plan_state_write
 from agent.kube.state_configmap import PEAK_MEMORY_KEY, decode_state_configmap
 from agent.model import names
 from agent.model.actions import RelabelNode
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.memory_usage import MemoryPeak
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import DaemonSet, Service, Taint
-from agent.model.plan import DecisionSettings, InProcessState, MemoryPeak, StateConfigMap
 from agent.model.scheduling_constraints import Requirement
 from agent.report.plans import snapshot_file
 from agent.report.problems.out_of_memory import find_out_of_memory_problems

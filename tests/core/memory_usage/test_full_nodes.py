@@ -12,8 +12,10 @@ from agent.core.state.cluster import ClusterState
 from agent.core.state.kubelet_evictions import recent_evictions
 from agent.model import names
 from agent.model.actions import EvictPod, SetMemoryFull
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Job
-from agent.model.plan import DecisionSettings, InProcessState, StateConfigMap
 from agent.model.scheduling_constraints import Requirement
 from agent.report.problems.out_of_memory import find_out_of_memory_problems
 from tests.build import NOW, TYPES, meta, pod

@@ -4,7 +4,8 @@ from datetime import timedelta
 
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.memory_usage.workload_peaks import MIB
-from agent.model.plan import MemoryPeak, StateConfigMap
+from agent.model.inputs.memory_usage import MemoryPeak
+from agent.model.inputs.stored_state import StateConfigMap
 from tests.build import NOW
 from tests.core.disruption.rules_disruption_helpers import running
 

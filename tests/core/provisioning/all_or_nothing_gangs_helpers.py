@@ -6,8 +6,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Pod
-from agent.model.plan import Plan, Snapshot, StateConfigMap
+from agent.model.plan import Plan
 from tests.build import pod, pool, snapshot
 
 

@@ -9,8 +9,8 @@ from agent.core.forecast.cluster_after_plan import predict_launched_node
 from agent.core.provisioning.provisioning_requests import booked_for
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.core.state.cluster import ClusterState
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
-from agent.model.plan import Snapshot
 from agent.model.provisioning_requests import ACCEPTED, PodSet, ProvisioningRequest
 from tests.build import NOW, conditions, meta, pod, pool, snapshot
 
@@ -35,5 +35,7 @@ def with_nodes(asked: Snapshot, ready: int | None = None) -> Snapshot:
 
 
 def provisioned(count: int = 4, cpu: str = "3", pods: tuple[Pod, ...] = (), **fields: Any) -> Snapshot:
-    ready = with_nodes(snapshot(requests=(request(count=count, cpu=cpu),), pools=(AT_ONCE,)))
-    return replace(ready, requests=(request(count=count, cpu=cpu, conditions=PROVISIONED),), pods=pods, **fields)
+    ready = with_nodes(snapshot(provisioning_requests=(request(count=count, cpu=cpu),), pools=(AT_ONCE,)))
+    return replace(
+        ready, provisioning_requests=(request(count=count, cpu=cpu, conditions=PROVISIONED),), pods=pods, **fields
+    )

@@ -13,8 +13,9 @@ from agent.core.decide import decide
 from agent.core.scheduling.pod_classification import gang_sizes
 from agent.daemon.pod_batching import BatchWindow
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
 from agent.model.kubernetes import Node, Pod
-from agent.model.plan import DecisionSettings, InProcessState
 from tests.build import NOW, amounts, meta, pod, pool, snapshot
 from tests.core.provisioning.all_or_nothing_gangs_helpers import carried_out, gang, limited, placed
 

@@ -17,9 +17,11 @@ from agent.core.verification import PlanInvalid, verify
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.ec2 import CapacityError, CapacityReservation, Instance, InstanceType, Subnet
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.names import ClassName, InstanceTypeName
-from agent.model.plan import DecisionSettings, Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.scheduling_constraints import PreferredTerm, Requirement, single_required_value
 from tests.build import NOW, ZONE_A, ZONE_C, claim, conditions, machine, meta, node_class, pod, pool, snapshot
 from tests.core.provisioning.capacity_reservations_helpers import DEFAULT, LARGE, MEDIUM, XLARGE, reserved

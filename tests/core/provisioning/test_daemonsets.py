@@ -16,9 +16,10 @@ from agent.core.verification import PlanInvalid, verify
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.ec2 import CapacityError, InstanceType
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.kubernetes import DaemonSet, Meta, Pod
 from agent.model.names import ClassName, PodKey
-from agent.model.plan import DecisionSettings, Placement, Plan
+from agent.model.plan import Placement, Plan
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, TYPES, ZONE_A, ZONE_C, amounts, claim, meta, node_class, pod, pool, snapshot
 

@@ -10,9 +10,10 @@ from agent.core.decide import decide
 from agent.core.provisioning.instance_types import MarketData, build_instance_types
 from agent.model import names
 from agent.model.ec2 import InstanceType, NetworkInterface
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import ClassName, InstanceTypeName
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.resources import Resources
 from agent.model.volumes import PersistentVolumeClaim, StorageClass, VolumeProperties
 from tests.build import GIB, NOW, ZONE_A, amounts, meta, node_class, pod, snapshot

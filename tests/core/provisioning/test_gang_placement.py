@@ -10,9 +10,11 @@ from agent.core.decide import decide
 from agent.core.state.backoffs import BackoffKind
 from agent.model import names
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.stored_state import Backoff, StateConfigMap, StoredState
 from agent.model.kubernetes import Condition, Node
 from agent.model.names import ClassName
-from agent.model.plan import Backoff, InProcessState, Plan, StateConfigMap, StoredState
+from agent.model.plan import Plan
 from agent.model.reasons import Reason
 from agent.model.resources import Resources
 from tests.build import NOW, TYPES, ZONE_A, ZONE_C, amounts, meta, pod, snapshot

@@ -11,9 +11,11 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.ec2 import offering_key
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodePool, Pod, Taint, Toleration
 from agent.model.names import ClassName
-from agent.model.plan import DecisionSettings, Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, claim, instance_type, machine, meta, pod, pool, snapshot
 

@@ -11,9 +11,10 @@ from agent.core.decide import decide
 from agent.core.provisioning.instance_types import MarketData, build_instance_types
 from agent.model import names
 from agent.model.ec2 import CapacityError, InstanceType, PlacementGroup
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
 from agent.model.names import ClassName, InstanceTypeName
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.scheduling_constraints import Requirement, single_required_value
 from tests.build import NOW, ZONE_A, ZONE_C, claim, machine, meta, node_class, pod, pool, snapshot
 

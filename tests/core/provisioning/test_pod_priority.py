@@ -15,8 +15,9 @@ from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.kubernetes import Pod
-from agent.model.plan import DecisionSettings, Plan
+from agent.model.plan import Plan
 from agent.model.scheduling_constraints import Requirement, TopologySpread
 from tests.build import NOW, machine, meta, node, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import own, running, world

@@ -14,8 +14,11 @@ from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.model import names
 from agent.model.actions import DisruptNode, OpenNodes, WriteRequestStatus
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Condition, DaemonSet, Node, Pod, Taint, Toleration
-from agent.model.plan import DecisionSettings, InProcessState, Plan, StateConfigMap
+from agent.model.plan import Plan
 from agent.model.provisioning_requests import (
     ACCEPTED,
     BOOKING_DURATION,
@@ -59,7 +62,7 @@ def disrupted(plan: Plan) -> list[str]:
 
 
 def test_request_is_accepted_before_anything_is_launched() -> None:
-    plan = decide(snapshot(requests=(request(conditions=()),)))
+    plan = decide(snapshot(provisioning_requests=(request(conditions=()),)))
     assert (plan.launches, written(plan)) == ((), {"train": ("Accepted", "True", "AcceptedByJoinery")})
 
 
@@ -73,12 +76,12 @@ def test_request_is_accepted_before_anything_is_launched() -> None:
     ],
 )
 def test_a_request_of_another_class_or_autoscaler_or_that_has_ended_is_left_alone(fields: dict[str, Any]) -> None:
-    plan = decide(snapshot(requests=(request(**fields),)))
+    plan = decide(snapshot(provisioning_requests=(request(**fields),)))
     assert (plan.launches, written(plan)) == ((), {})
 
 
 def test_request_is_provisioned_only_when_its_last_node_is_ready() -> None:
-    asked = snapshot(requests=(request(),), pools=(AT_ONCE,))
+    asked = snapshot(provisioning_requests=(request(),), pools=(AT_ONCE,))
     assert [launch.draft.annotations[names.BOOKED_FOR] for launch in decide(asked).launches] == ["default/train"] * 4
     most = decide(with_nodes(asked, ready=3))
     assert written(most) == {"train": ("Provisioned", "False", "NodesStarting")}
@@ -90,27 +93,32 @@ def test_request_is_provisioned_only_when_its_last_node_is_ready() -> None:
 
 
 def test_a_ready_node_that_is_tainted_as_not_ready_for_a_moment_is_waited_for() -> None:
-    asked = with_nodes(snapshot(requests=(request(),), pools=(pool(limits={"nodes": 4}),)))
+    asked = with_nodes(snapshot(provisioning_requests=(request(),), pools=(pool(limits={"nodes": 4}),)))
     late = replace(asked.nodes[0], taints=(UNSCHEDULABLE, Taint("node.kubernetes.io/not-ready", "NoExecute")))
     plan = decide(replace(asked, nodes=(late, *asked.nodes[1:])))
     assert (written(plan), plan.stored.backoffs) == ({"train": ("Provisioned", "False", "NodesStarting")}, {})
 
 
 def test_unchanged_condition_is_not_written_again() -> None:
-    asked = with_nodes(snapshot(requests=(request(),)), ready=1)
+    asked = with_nodes(snapshot(provisioning_requests=(request(),)), ready=1)
     [write] = (action for action in decide(asked).actions if isinstance(action, WriteRequestStatus))
-    assert written(decide(replace(asked, requests=(request(conditions=(ACCEPTED, *write.conditions)),)))) == {}
+    assert (
+        written(decide(replace(asked, provisioning_requests=(request(conditions=(ACCEPTED, *write.conditions)),))))
+        == {}
+    )
 
 
 def test_at_a_limit_nothing_is_launched_and_the_request_does_not_fail() -> None:
-    plan = decide(snapshot(requests=(request(count=8),), pools=(pool(limits={"nodes": 4}),)))
+    plan = decide(snapshot(provisioning_requests=(request(count=8),), pools=(pool(limits={"nodes": 4}),)))
     assert (plan.launches, written(plan)) == ((), {"train": ("Provisioned", "False", "CapacityIsNotFound")})
     assert message(plan).startswith("capacity for 4 of 8, then NodePool workers is at its limit")
     assert "gang" not in message(plan)
 
 
 def test_incomplete_set_of_nodes_is_removed_regardless_of_consolidate_after() -> None:
-    half = with_nodes(snapshot(requests=(request(),), pools=(pool(consolidate_after_seconds=None),)), ready=2)
+    half = with_nodes(
+        snapshot(provisioning_requests=(request(),), pools=(pool(consolidate_after_seconds=None),)), ready=2
+    )
     none_left = CapacityError("on-demand", NOW + timedelta(minutes=3))
     half = replace(half, claims=half.claims[:2], in_process_state=InProcessState(capacity_errors=(none_left,)))
     paused = decide(replace(half, configmap=StateConfigMap(stored=decide(half).stored)))
@@ -119,16 +127,16 @@ def test_incomplete_set_of_nodes_is_removed_regardless_of_consolidate_after() ->
 
 
 def test_free_capacity_is_used_before_nodes_are_launched() -> None:
-    assert len(decide(snapshot(requests=(request(),), nodes=(fixed(cpu="7"),))).launches) == 2
+    assert len(decide(snapshot(provisioning_requests=(request(),), nodes=(fixed(cpu="7"),))).launches) == 2
 
 
 def test_other_pods_share_neither_a_launch_nor_a_booked_node() -> None:
     small = pod("web", cpu="100m", memory="100Mi")
-    plan = decide(snapshot(requests=(request("a", 1, "100m"), request("b", 1, "100m")), pods=(small,)))
+    plan = decide(snapshot(provisioning_requests=(request("a", 1, "100m"), request("b", 1, "100m")), pods=(small,)))
     booked = {launch.draft.annotations.get(names.BOOKED_FOR): len(launch.pods) for launch in plan.launches}
     assert booked == {None: 1, "default/a": 1, "default/b": 1}
     for ready in (0, 4):
-        asked = replace(with_nodes(snapshot(requests=(request(),)), ready), pods=(small,))
+        asked = replace(with_nodes(snapshot(provisioning_requests=(request(),)), ready), pods=(small,))
         assert [launch.pods for launch in decide(asked).launches] == [("default/web",)]
 
 
@@ -139,7 +147,7 @@ def test_daemonsets_are_counted_on_a_booked_node() -> None:
 
 def test_capacity_booked_on_a_shared_node_is_not_given_to_another_request() -> None:
     first, second = request("z", 1, conditions=PROVISIONED), request("a", 1)
-    plan = decide(snapshot(requests=(first, second), nodes=(fixed(),)))
+    plan = decide(snapshot(provisioning_requests=(first, second), nodes=(fixed(),)))
     assert [launch.draft.annotations[names.BOOKED_FOR] for launch in plan.launches] == ["default/a"]
     assert written(plan) == {"a": ("Provisioned", "False", "NodesStarting")}
 
@@ -153,7 +161,7 @@ def test_nodes_are_uncordoned_as_their_pods_arrive_and_nothing_more_is_launched(
 
 
 def test_pods_that_come_before_the_request_is_provisioned_wait_for_all_nodes() -> None:
-    plan = decide(replace(with_nodes(snapshot(requests=(request(),)), ready=3), pods=its_pods(4)))
+    plan = decide(replace(with_nodes(snapshot(provisioning_requests=(request(),)), ready=3), pods=its_pods(4)))
     assert (plan.launches, opened(plan)) == ((), [])
 
 
@@ -215,15 +223,15 @@ def test_a_node_waits_a_moment_for_the_rest_of_its_pods() -> None:
 
 def test_each_pod_is_nominated_to_the_node_launched_for_its_pod_set() -> None:
     sets = (PodSet("small", 1, pod(cpu="1800m")), PodSet("large", 1, pod(cpu="3500m")))
-    ready = with_nodes(snapshot(requests=(request(pod_sets=sets),)))
+    ready = with_nodes(snapshot(provisioning_requests=(request(pod_sets=sets),)))
     pods = (pod("a", cpu="3500m", gang="train"), pod("b", cpu="1800m", gang="train"))
-    plan = decide(replace(ready, requests=(request(pod_sets=sets, conditions=PROVISIONED),), pods=pods))
+    plan = decide(replace(ready, provisioning_requests=(request(pod_sets=sets, conditions=PROVISIONED),), pods=pods))
     cores = {node.name: node.capacity.cpu_milli // 1000 for node in ready.nodes}
     assert {p.pod: cores[p.node] for p in plan.placements if p.node} == {"default/a": 4, "default/b": 2}
 
 
 def test_the_booking_ends_when_all_pods_have_a_node() -> None:
-    asked = snapshot(requests=(request(count=2, cpu="1", conditions=PROVISIONED),), nodes=(fixed(),))
+    asked = snapshot(provisioning_requests=(request(count=2, cpu="1", conditions=PROVISIONED),), nodes=(fixed(),))
     assert written(decide(replace(asked, pods=its_pods(1, "1", node="fixed")))) == {}
     plan = decide(replace(asked, pods=its_pods(2, "1", node="fixed")))
     assert (plan.placements, written(plan)) == ((), {"train": ("BookingExpired", "True", "CapacityBookingConsumed")})
@@ -237,7 +245,7 @@ def test_nodes_are_uncordoned_after_ten_minutes_if_the_pods_never_arrive() -> No
 
 
 def test_the_nodes_of_a_deleted_request_serve_other_pods() -> None:
-    plan = decide(replace(provisioned(pods=(pod("web", cpu="3"),)), requests=()))
+    plan = decide(replace(provisioned(pods=(pod("web", cpu="3"),)), provisioning_requests=()))
     assert (plan.launches, opened(plan)) == ((), [[], [], [], ["web"]])
 
 
@@ -258,7 +266,7 @@ def test_unreachable_booked_node_is_not_used_even_by_pods_that_tolerate_everythi
 
 def test_request_fails_after_valid_until_seconds_and_says_what_was_missing() -> None:
     said = (ACCEPTED, Condition("Provisioned", "False", "CapacityIsNotFound", "at its limit"))
-    asked = snapshot(requests=(request(valid_seconds=60, conditions=said),), pools=())
+    asked = snapshot(provisioning_requests=(request(valid_seconds=60, conditions=said),), pools=())
     assert decide(asked).next_at == NOW + timedelta(seconds=60)
     plan = decide(replace(asked, now=NOW + timedelta(seconds=60)))
     assert written(plan) == {"train": ("Failed", "True", "Expired")}
@@ -266,17 +274,19 @@ def test_request_fails_after_valid_until_seconds_and_says_what_was_missing() -> 
 
 
 def test_a_request_without_its_template_waits_and_says_so() -> None:
-    plan = decide(snapshot(requests=(request(fault=Reason("FailedToCreatePods", "there is no PodTemplate")),)))
+    plan = decide(
+        snapshot(provisioning_requests=(request(fault=Reason("FailedToCreatePods", "there is no PodTemplate")),))
+    )
     assert (plan.launches, written(plan)) == ((), {"train": ("Provisioned", "False", "FailedToCreatePods")})
 
 
 def test_while_joinery_is_paused_the_request_says_so() -> None:
-    plan = decide(snapshot(requests=(request(),), configmap=StateConfigMap(paused=True)))
+    plan = decide(snapshot(provisioning_requests=(request(),), configmap=StateConfigMap(paused=True)))
     assert (plan.launches, written(plan)) == ((), {"train": ("Provisioned", "False", "Paused")})
 
 
 def test_request_larger_than_the_launch_rate_starts_launching() -> None:
-    plan = decide(snapshot(requests=(request(count=8),), settings=DecisionSettings(launches_per_minute=3)))
+    plan = decide(snapshot(provisioning_requests=(request(count=8),), settings=DecisionSettings(launches_per_minute=3)))
     assert (len(plan.launches), written(plan)) == (3, {"train": ("Provisioned", "False", "NodesStarting")})
 
 
@@ -285,14 +295,14 @@ def test_check_capacity_launches_nothing_and_books_for_the_oldest_request_that_f
         return request(name, count, "1", provisioning_class=CHECK_CAPACITY, **fields)
 
     requests = (check("a", 5), check("b", 3), check("c", 3), check("d", 2, no_retry=True), check("e", 1))
-    plan = decide(snapshot(requests=requests, nodes=(fixed(),)))
+    plan = decide(snapshot(provisioning_requests=requests, nodes=(fixed(),)))
     found, not_found = ("Provisioned", "True", "CapacityIsFound"), ("Provisioned", "False", "CapacityIsNotFound")
     failed = ("Failed", "True", "CapacityIsNotFound")
     assert (plan.launches, written(plan)) == ((), {"a": not_found, "b": found, "c": not_found, "d": failed, "e": found})
 
 
 def test_check_capacity_launches_nothing_when_its_booked_capacity_is_lost() -> None:
-    plan = decide(snapshot(requests=(request(provisioning_class=CHECK_CAPACITY, conditions=PROVISIONED),)))
+    plan = decide(snapshot(provisioning_requests=(request(provisioning_class=CHECK_CAPACITY, conditions=PROVISIONED),)))
     assert (plan.launches, written(plan)) == ((), {})
 
 
@@ -303,7 +313,9 @@ def test_every_request_is_placed_fully_or_not_at_all_and_each_launch_serves_one_
     requests = tuple(request(f"r{n}", rng.randint(1, 6), rng.choice(sizes)) for n in range(rng.randint(1, 5)))
     others = tuple(pod(f"p{n}", cpu=rng.choice(sizes), priority=rng.choice((0, 5))) for n in range(rng.randint(0, 5)))
     limited = pool(limits={"nodes": rng.randint(1, 12)})
-    asked = snapshot(requests=requests, pods=others, pools=(limited,), nodes=(fixed(cpu=rng.choice("124")),))
+    asked = snapshot(
+        provisioning_requests=requests, pods=others, pools=(limited,), nodes=(fixed(cpu=rng.choice("124")),)
+    )
     plan = decide(asked)
     placed = Counter(request_key_of_placeholder(placement.pod) for placement in plan.placements)
     assert all(placed[one.key] in {0, one.count} for one in requests)
@@ -312,5 +324,5 @@ def test_every_request_is_placed_fully_or_not_at_all_and_each_launch_serves_one_
             assert {request_key_of_placeholder(key) for key in launch.pods} == {booked}
     at_once = {name for name, condition in written(plan).items() if condition[1] == "True"}
     updated = tuple(replace(one, conditions=PROVISIONED) if one.meta.name in at_once else one for one in requests)
-    later = written(decide(replace(with_nodes(asked), requests=updated)))
+    later = written(decide(replace(with_nodes(asked), provisioning_requests=updated)))
     assert all(one.meta.name in at_once or later[one.meta.name][1] == "True" for one in requests if placed[one.key])

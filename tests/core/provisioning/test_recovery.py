@@ -10,7 +10,8 @@ from agent.core.decide import decide
 from agent.core.lifecycle.protected_mode import JOIN_FAILURES_UNTIL_PROTECTED
 from agent.model import names
 from agent.model.actions import SetProtectedMode
-from agent.model.plan import InProcessState, StateConfigMap
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.wire.jobs import job
 from tests.build import NOW, claim, machine, meta, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import OLD, own, world

@@ -10,6 +10,8 @@ from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode, Launch, UndisruptNode
 from agent.model.ec2 import InstanceType, Offering
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import (
     RESOURCE_CLAIMS_FIELD,
     Condition,
@@ -23,7 +25,7 @@ from agent.model.kubernetes import (
     Toleration,
 )
 from agent.model.names import ClassName, NodeName, PoolName
-from agent.model.plan import DecisionSettings, Plan, StateConfigMap
+from agent.model.plan import Plan
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
 from tests.build import (

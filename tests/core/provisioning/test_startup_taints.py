@@ -10,8 +10,10 @@ from agent.core.provisioning.scheduler import schedule
 from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import InitializeNode
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Taint
-from agent.model.plan import Plan, Snapshot, StateConfigMap
+from agent.model.plan import Plan
 from tests.build import NOW, conditions, meta, pod, pool
 from tests.core.provisioning.runaway_launches_helpers import world
 

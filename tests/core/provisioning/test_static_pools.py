@@ -10,9 +10,12 @@ from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.ec2 import Instance
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import Backoff, StateConfigMap, StoredState
 from agent.model.kubernetes import Condition, DaemonSet, DisruptionBudget, Meta, Node, NodeClaim, NodePool, Pod, Taint
 from agent.model.names import PoolName
-from agent.model.plan import Backoff, DecisionSettings, Plan, Snapshot, StateConfigMap, StoredState
+from agent.model.plan import Plan
 from agent.model.reasons import Reason
 from agent.model.resources import ZERO, Resources
 from agent.model.scheduling_constraints import Requirement

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.manifests.kinds.ec2nodeclass_to_model import parse_node_class
 from agent.model import names
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Taint, Workload
 from agent.model.names import ClassName
-from agent.model.plan import StateConfigMap
 from agent.model.userdata_paths import digest_of_path, digests_of_paths_in
 from tests.build import TYPES, machine, meta, node, node_class, pod, pool
 from tests.core.disruption.rules_disruption_helpers import ANY, HASHED, going, kept, own, world

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.model import names
 from agent.model.ec2 import Offering
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.kubernetes import NodePool, Pod, Taint
-from agent.model.plan import DecisionSettings
 from agent.model.scheduling_constraints import HostPort, PreferredTerm, Requirement
 from tests.build import pool
 from tests.core.scheduling.neighbours import RACK, TYPES, ZONES, app, fixed, question, running, spread, term, types

@@ -8,9 +8,9 @@ from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingRe
 from agent.core.state.cluster import StateNode
 from agent.model import names
 from agent.model.ec2 import InstanceType
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import ClassName, NodeName, Zone
-from agent.model.plan import DecisionSettings
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import PodAffinityTerm, Requirement, Selector, TopologySpread
 from tests.build import GIB, NOW, ZONE_A, ZONE_C, instance_type, meta, node_class, pod, pool

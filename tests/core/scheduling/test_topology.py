@@ -12,9 +12,9 @@ import pytest
 from agent.core.state.cluster import StateNode
 from agent.model import names
 from agent.model.ec2 import Offering
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.kubernetes import DaemonSet, NodeClaim, NodePool, Pod, Taint, Toleration
 from agent.model.names import ClassName
-from agent.model.plan import DecisionSettings
 from agent.model.scheduling_constraints import HostPort, PodAffinityTerm, PreferredTerm, Requirement
 from tests.build import ZONE_A, ZONE_C, amounts, instance_type, meta, pool
 from tests.core.scheduling.neighbours import (

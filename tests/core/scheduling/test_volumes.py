@@ -7,9 +7,10 @@ import pytest
 
 from agent.core.decide import decide
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, Pod, VolumeAttachment
 from agent.model.names import ClassName, NodeName
-from agent.model.plan import Plan, Snapshot
+from agent.model.plan import Plan
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement, TopologySpread
 from agent.model.volumes import AttachLimits, PersistentVolume, PersistentVolumeClaim, StorageClass, VolumeProperties

@@ -12,8 +12,9 @@ from agent.core.scheduling.well_known_pods import with_well_known_pods_corrected
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import CordonNode, DisruptNode
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.kubernetes import Node, Pod, PodMatcher, Toleration, Workload
-from agent.model.plan import DecisionSettings, Plan
+from agent.model.plan import Plan
 from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import PersistentVolume, PersistentVolumeClaim
 from tests.build import NOW, ZONE_A, conditions, machine, meta

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.core.state.backoffs import BackoffKind, exponential_delay
 from agent.model import names
-from agent.model.plan import Backoff, StateConfigMap, StoredState
+from agent.model.inputs.stored_state import Backoff, StateConfigMap, StoredState
 from agent.model.reasons import Reason
 from tests.build import NOW, claim, conditions, machine, node, pod, snapshot
 from tests.core.disruption.rules_disruption_helpers import READY, own, small, world

@@ -18,8 +18,8 @@ from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.state.cluster import ClusterState
 from agent.manifests import parse_node_pool
 from agent.model import names
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import ClosedWindow, DisruptionBudget, Service, Taint
-from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import Requirement
 from agent.report.costs import advice_json, advice_text, shared_phrases, step_script
 from tests.build import ZONE_A, ZONE_C, amounts, meta, pool

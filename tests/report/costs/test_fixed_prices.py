@@ -4,9 +4,9 @@ import msgspec
 
 from agent.aws.price_table import bundled_price_table
 from agent.core.decide import decide
+from agent.model.inputs.snapshot import FixedInstance, Snapshot
 from agent.model.kubernetes import Node
 from agent.model.names import InstanceId
-from agent.model.plan import FixedInstance, Snapshot
 from agent.report.records.dry_run_totals import FixedNodeCount, line_for_plan
 from agent.report.status.document_builder import build_status_document
 from tests.build import meta, snapshot

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agent.model.plan import DecisionSettings
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.pod_wait_times import ESTIMATED_WAIT_SECONDS, PodWaitStats
 from agent.report.costs.node_wait_advice import baking_proposal, describe_node_wait
 from agent.report.status_document import FleetNode, NodeStartup, SavingsSinceBaseline, StatusDocument

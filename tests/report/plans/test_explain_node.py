@@ -10,8 +10,9 @@ import pytest
 from agent.core.decide import decide
 from agent.core.explanations.nodes import NodeExplanation, explain_node
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Condition, DisruptionBudget
-from agent.model.plan import Snapshot, StateConfigMap
 from agent.report.plans.explain import node_json, node_text
 from tests.build import NOW, conditions, machine, meta, node, pod, pool
 from tests.core.disruption.rules_disruption_helpers import ANY, OPEN, going, guard, own, running, small, world

@@ -5,7 +5,8 @@ from datetime import timedelta
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.model.plan import Snapshot, StateConfigMap
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.report.status.status_text import Screen, format_status
 from tests.core.disruption.methods.partial_gangs_helpers import half
 from tests.core.provisioning.all_or_nothing_gangs_helpers import gang, limited

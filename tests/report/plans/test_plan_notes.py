@@ -3,8 +3,8 @@
 import pytest
 
 from agent.core.decide import decide
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.names import ClassName
-from agent.model.plan import DecisionSettings
 from agent.report.plans.plan_notes import notes
 from tests import build
 from tests.report.example_plans import EXAMPLES, pod, run, written

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from agent.cli import root
 from agent.core.decide import decide
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 from agent.report.plans.snapshot_file import UnreadableSnapshot, decode, encode
 from tests.build import claim, conditions, machine, meta, node, pod, pool, snapshot
 from tests.report.example_plans import T0, examples, planned

@@ -8,18 +8,14 @@ import pytest
 from agent.aws.price_table import PriceTable, bundled_price_table
 from agent.kube.running_controllers import LeaseSpec
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.observations import LastLaunchError
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import Backoff, StoredState
 from agent.model.kubernetes import Condition
 from agent.model.names import ClaimUid, PodKey, PoolName
-from agent.model.plan import (
-    Backoff,
-    DecisionSettings,
-    InProcessState,
-    LastLaunchError,
-    Notice,
-    Plan,
-    Snapshot,
-    StoredState,
-)
+from agent.model.plan import Notice, Plan
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import PodCount
 from agent.report.problems.daemon_problems import find_token_expiry_problems, no_leader_problem
@@ -72,7 +68,7 @@ def test_a_node_that_has_been_joining_for_longer_than_nodes_take_is_named(minute
 def test_launch_rejected_by_ec2_is_reported_with_ec2s_message() -> None:
     wanted = claim("workers-4", meta=meta("workers-4", labels=LABELS, created_at=NOW - 2 * MINUTE))
     answer = LastLaunchError(1, "UnauthorizedOperation", "not allowed: ec2:RunInstances", False, NOW, NOW + MINUTE)
-    seen = snapshot(claims=(wanted,), in_process_state=InProcessState(answers={ClaimUid(wanted.uid): answer}))
+    seen = snapshot(claims=(wanted,), in_process_state=InProcessState(launch_errors={ClaimUid(wanted.uid): answer}))
     assert headline(seen) == "EC2 rejects node launches"
     assert "rejected workers-4's launch for 2m: not allowed: ec2:RunInstances" in drawn(seen)[2].trouble[0].message
 

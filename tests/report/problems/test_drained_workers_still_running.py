@@ -6,8 +6,9 @@ import pytest
 
 from agent.aws.price_table import PriceTable
 from agent.model import names
+from agent.model.inputs.snapshot import FixedInstance
 from agent.model.kubernetes import Node
-from agent.model.plan import FixedInstance, Plan
+from agent.model.plan import Plan
 from agent.report.serving.status_page import render_status_page
 from agent.report.status import status_text
 from agent.report.status.document_builder import build_status_document

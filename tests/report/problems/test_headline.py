@@ -7,8 +7,11 @@ from msgspec.structs import replace
 
 from agent.model import names
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Node
-from agent.model.plan import DecisionSettings, InProcessState, Snapshot, StateConfigMap
 from agent.report.serving.webhook import Webhook
 from agent.report.status import status_text
 from agent.report.status_document import DaemonStatus, PendingPod, StatusDocument

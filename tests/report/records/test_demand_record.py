@@ -6,8 +6,8 @@ from pathlib import Path
 import msgspec
 
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod, Service
-from agent.model.plan import Snapshot
 from agent.model.scheduling_constraints import PodAffinityTerm, Requirement
 from agent.report.records.demand_record import DemandRecorder, read_demand
 from tests.build import NOW, meta, pod, snapshot

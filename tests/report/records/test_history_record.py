@@ -10,8 +10,8 @@ from click.testing import CliRunner
 
 from agent.cli.commands.history import history as command
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Condition, Node
-from agent.model.plan import Snapshot
 from agent.report.costs import cost_text
 from agent.report.records.history_record import HistoryLine, HistoryRecorder
 from agent.report.records.jsonl_file import JsonlFile, read_lines

@@ -12,8 +12,11 @@ from agent.core.decide import decide
 from agent.core.disruption_blockers.blocker import BlockerKind
 from agent.model import names
 from agent.model.actions import ObjectRef, UndisruptNode
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.names import ClaimName, PodKey
-from agent.model.plan import ClusterIdentity, InProcessState, Notice, Placement, Plan, Snapshot, StateConfigMap
+from agent.model.plan import Notice, Placement, Plan
 from agent.model.reasons import BlockedNode, Reason, SchedulingFailure
 from agent.report.records.log_and_events import CycleLogger
 from agent.report.status.pending_pods import describe_scheduling_failure

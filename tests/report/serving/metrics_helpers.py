@@ -3,7 +3,8 @@
 import msgspec
 from prometheus_client.parser import text_string_to_metric_families
 
-from agent.model.plan import Plan, Snapshot
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.plan import Plan
 from agent.report.serving.metrics import Metrics
 from agent.report.status_document import DaemonStatus, StatusDocument
 from tests.report.fleets import drawn

@@ -8,9 +8,11 @@ import pytest
 from agent.aws.price_table import PriceTable
 from agent.model import names
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Condition
 from agent.model.names import InstanceTypeName
-from agent.model.plan import DecisionSettings, InProcessState, StateConfigMap
 from agent.report.costs import cost_text
 from agent.report.costs.optimal_fleet_price import PackingComparison
 from agent.report.status import status_text

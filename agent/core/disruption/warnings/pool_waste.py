@@ -18,7 +18,8 @@ from agent.core.disruption.warnings.fixes import silencing_advice
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.state.cluster import ClusterState
-from agent.model.plan import BlockedSavings, Notice
+from agent.model.inputs.observations import BlockedSavings
+from agent.model.plan import Notice
 from agent.model.reasons import Reason, format_monthly_price, pluralize
 from agent.model.user_messages import shell_quote
 

@@ -72,13 +72,13 @@ def is_surely_absent(cluster: ClusterState, claim: NodeClaim) -> bool:
     It is certain if no launch was requested, or if EC2 rejected the launch. Otherwise the instance must be missing from
     several listings, because these lag behind.
     """
-    empty_listings = cluster.snapshot.in_process_state.empty_lookups.get(claim.uid, 0)
+    empty_listings = cluster.snapshot.in_process_state.missed_listings.get(claim.uid, 0)
     if claim.provider_id is not None:
         return empty_listings >= MISSED_LISTINGS_UNTIL_GONE
     launch_request = stored_launch_request_of(claim)
     if launch_request is None:
         return True  # a request is stored on the NodeClaim before it is sent
-    last_error = cluster.snapshot.in_process_state.answers.get(claim.uid)
+    last_error = cluster.snapshot.in_process_state.launch_errors.get(claim.uid)
     if last_error is not None and last_error.attempt == launch_request.attempt:
         return True  # EC2 rejected every earlier attempt too, or this one would not have been made
     return empty_listings >= EMPTY_LISTINGS_AFTER_UNANSWERED_LAUNCH

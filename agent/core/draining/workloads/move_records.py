@@ -15,15 +15,14 @@ from datetime import datetime
 from typing import Final
 
 from agent.core.draining.eviction_order import deletion_requested_at
-from agent.core.draining.workloads.workload_recovery import Period
 from agent.core.draining.workloads.workload_replicas import is_move_complete, replicas_of
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity, standbys_beside_primary
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_times import parse_time_annotation
 from agent.model import names
+from agent.model.inputs.stored_state import MovePeriod, ReplicasBeforeDrain
 from agent.model.kubernetes import Pod
-from agent.model.plan import ReplicasBeforeDrain
 
 _MOVE_COMPLETE: Final = ReplicasBeforeDrain(replicas=0)
 """The record of a move that has no pods left to restore."""
@@ -45,7 +44,7 @@ def pods_being_moved(cluster: ClusterState) -> Iterator[tuple[Pod, datetime]]:
             yield pod, min(now, cordoned_at)
 
 
-def ready_counts_before_moves(cluster: ClusterState, moves: Mapping[str, Period]) -> dict[str, ReplicasBeforeDrain]:
+def ready_counts_before_moves(cluster: ClusterState, moves: Mapping[str, MovePeriod]) -> dict[str, ReplicasBeforeDrain]:
     """Return what each move has to restore, by controller UID: the next ``StoredState.replicas_before_drain``.
 
     ``moves`` is the next ``StoredState.recent_moves``.

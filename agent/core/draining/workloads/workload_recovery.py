@@ -26,11 +26,9 @@ from functools import cached_property
 import msgspec
 
 from agent.core.scheduling.pod_classification import is_active
+from agent.model.inputs.stored_state import MovePeriod
 from agent.model.kubernetes import Pod
 from agent.model.reasons import pluralize
-
-Period = tuple[datetime, datetime]
-"""The start and the end of a move. The end is far in the future while pods still have to be evicted."""
 
 
 class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
@@ -47,7 +45,7 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
     """Its unfinished pods, including terminating ones. A crash-looping pod without a probe is shown as not Ready."""
     desired_count: int | None = None
     """Its desired number of pods, including the surge of a rollout. None if unknown, as for an operator's pods."""
-    moves: dict[str, Period] = {}
+    moves: dict[str, MovePeriod] = {}
     """The period of the last move, by controller UID."""
     ready_to_restore: dict[str, int] = {}
     """How many Ready pods that move has to restore, by controller UID."""
@@ -62,7 +60,7 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
     """For a workload with a move: whether it has been deleted or scaled to zero, so that no replacement will come."""
 
     @property
-    def last_move(self) -> Period | None:
+    def last_move(self) -> MovePeriod | None:
         """The period of the move that ends last, or None if there is no move."""
         return max(self.moves.values(), key=_end_of, default=None)
 
@@ -179,7 +177,7 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
         return ""
 
 
-def _end_of(period: Period) -> datetime:
+def _end_of(period: MovePeriod) -> datetime:
     _start, end = period
     return end
 

@@ -19,8 +19,8 @@ from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.core.forecast.fixed_workers.keep_reasons import why_never_removable
 from agent.core.state.cluster import ClusterState
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, Workload
-from agent.model.plan import Snapshot
 from agent.model.scheduling_constraints import Requirement
 
 KubectlArguments = tuple[str, ...]

@@ -17,8 +17,8 @@ from agent.core.memory_usage.full_nodes import find_full_nodes
 from agent.core.memory_usage.nodes_without_metrics import format_node_names
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
-from agent.model.plan import Snapshot
 
 
 def find_full_workers(counted_snapshot: Snapshot) -> list[Node]:

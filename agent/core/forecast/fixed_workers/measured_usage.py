@@ -22,9 +22,9 @@ from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.ec2 import SYSTEM_MEMORY_MIB
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
-from agent.model.plan import Snapshot
 from agent.model.resources import Resources
 
 MIB: Final = 1 << 20

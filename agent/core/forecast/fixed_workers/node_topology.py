@@ -11,8 +11,8 @@ from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import Launch
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Meta, Node, Pod
-from agent.model.plan import Snapshot
 
 UNKNOWN_ZONE: Final = ""
 

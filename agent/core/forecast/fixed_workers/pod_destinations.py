@@ -36,9 +36,10 @@ from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.core.state.local_volumes import describe_blocking_data
 from agent.model import names
 from agent.model.actions import Launch
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.names import ClassName
-from agent.model.plan import Placement, Snapshot
+from agent.model.plan import Placement
 from agent.model.reasons import Reason, SchedulingFailure
 
 _EC2_UNREADABLE: Final = (

@@ -21,7 +21,7 @@ from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForeca
 from agent.core.forecast.scaled_to_zero_workloads import warn_of_stranded_workloads
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.state.cluster import ClusterState
-from agent.model.plan import Snapshot
+from agent.model.inputs.snapshot import Snapshot
 
 _ONLY_TEMPORARY_NODES: Final = (
     KeepCause.UNKNOWN,

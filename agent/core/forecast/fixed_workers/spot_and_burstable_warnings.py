@@ -13,8 +13,8 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.burstable import has_unknown_credits, t2_baseline_percent
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, Pod
-from agent.model.plan import Snapshot
 from agent.model.user_messages import shell_quote
 
 _SPOT_DESCRIPTION: Final = "a spot instance, which EC2 can reclaim at any time"

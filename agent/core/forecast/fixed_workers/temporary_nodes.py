@@ -23,8 +23,8 @@ from agent.core.scheduling.node_affinity import with_node_requirement
 from agent.core.scheduling.pod_classification import is_reschedulable, name_stem, pods_launched_for
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, NodeClaim, Pod
-from agent.model.plan import Snapshot
 from agent.model.resources import ZERO, Resources
 from agent.model.scheduling_constraints import Requirement
 

@@ -19,8 +19,9 @@ from agent.core.disruption_blockers.recently_moved_pods import ONGOING
 from agent.core.forecast.history_replay.replayed_node import MOVED_SUFFIX
 from agent.core.state.backoffs import Backoffs
 from agent.model import names
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import MovePeriod, StateConfigMap, StoredState
 from agent.model.kubernetes import Meta, Pod, Service, Workload
-from agent.model.plan import Snapshot, StateConfigMap, StoredState
 from agent.model.scheduling_constraints import Requirement
 
 _MOVED_WITHOUT_WORKLOAD_UID: Final = MOVED_SUFFIX
@@ -64,6 +65,6 @@ def with_recorded_workloads(snapshot: Snapshot, began: datetime, backoffs: Backo
 
     # A pod counts as moved if it was created within its owner's period in ``recent_moves``: here, the whole replay.
     moved_owner_uids = [_MOVED_WITHOUT_WORKLOAD_UID, *(uid for uid in workloads if uid.endswith(MOVED_SUFFIX))]
-    move_periods = dict.fromkeys(moved_owner_uids, (began, ONGOING))
+    move_periods = dict.fromkeys(moved_owner_uids, MovePeriod(began, ONGOING))
     configmap = StateConfigMap(stored=StoredState(recent_moves=move_periods, backoffs=backoffs))
     return replace(snapshot, services=tuple(services), workloads=workloads, configmap=configmap)

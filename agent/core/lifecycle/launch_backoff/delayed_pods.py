@@ -10,9 +10,9 @@ from datetime import datetime
 from agent.core.lifecycle.launch_backoff.workloads import ANY_REVISION, revision_of, workload_id_of
 from agent.core.state.backoffs import BackoffKind, find_active, of_kind, stored_in
 from agent.core.state.cluster import ClusterState
+from agent.model.inputs.stored_state import Backoff, StoredState
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
-from agent.model.plan import Backoff, StoredState
 from agent.model.reasons import Reason
 from agent.model.times import earliest_after
 

@@ -4,7 +4,7 @@ The cause does not matter: the node did not join, EC2 reclaimed it, or a user de
 workload or NodePool could launch instances in an endless loop. Each failure in a row doubles the delay (the
 *back-off*). A static NodePool (one with ``replicas``) launches without pods, so it has a back-off of its own.
 
-In a ``Backoff``, ``ended_at`` is the time of the last failure, and ``until`` the end of the delay. ``joined`` is True
+In a ``Backoff``, ``failed_at`` is the time of the last failure, and ``until`` the end of the delay. ``joined`` is True
 here only if the failed node was initialized. Whether a NodeClaim is newer than the last failure is decided by the API
 server's timestamps, not by the daemon's clock.
 """
@@ -31,9 +31,9 @@ from agent.core.state.backoffs import (
 )
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.names import PodKey, PoolName
-from agent.model.plan import Backoff
 from agent.model.reasons import Reason, format_duration
 
 _NO_POD: Final = PodKey("")
@@ -127,13 +127,13 @@ def _backoffs_recovered_by(
         return
     if names.ADOPTED_INSTANCE in claim.meta.annotations:
         return  # a NodeClaim that was rebuilt for a running instance looks new, but its node may be old
-    if all(initialized_at <= backoff.ended_at for backoff in launch_backoffs.values()):
+    if all(initialized_at <= backoff.failed_at for backoff in launch_backoffs.values()):
         return  # a shortcut for the many nodes that are older than every failure
 
     for backoff_id in _affected_backoffs(cluster, claim, pods_by_key):
         _, subject = backoff_id
         backoff = launch_backoffs.get(backoff_id)
-        if backoff is None or initialized_at <= backoff.ended_at:
+        if backoff is None or initialized_at <= backoff.failed_at:
             continue
         if backoff.joined and cluster.snapshot.now - initialized_at < MIN_SUCCESSFUL_UPTIME:
             continue  # the failed node became ready too, so this one must also survive for a while
@@ -191,7 +191,7 @@ def _with_latest_cause(cluster: ClusterState, claim: NodeClaim, backoff: Backoff
     # EC2 may report the cause late. "UserInitiated" is usually Joinery's own termination of the failed instance.
     if instance is not None and not instance.alive and "UserInitiated" not in instance.state_reason:
         backoff = replace(backoff, reason=_early_end_reason(cluster, claim))
-    return replace(backoff, ended_at=_end_time(claim))
+    return replace(backoff, failed_at=_end_time(claim))
 
 
 def _early_end_reason(cluster: ClusterState, claim: NodeClaim) -> Reason:

@@ -4,7 +4,7 @@ A node is *useless* if it has joined, but the pod that it was launched for still
 such a pod would launch instances in an endless loop. Each useless node in a row doubles the delay (the *back-off*) of
 the pod's workload. ``early_ends`` removes the back-off once a later node runs that workload.
 
-In a ``Backoff``, ``ended_at`` is the time of the last failure, and ``until`` the end of the delay.
+In a ``Backoff``, ``failed_at`` is the time of the last failure, and ``until`` the end of the delay.
 """
 
 from collections.abc import Iterable, Mapping
@@ -16,9 +16,10 @@ from agent.core.lifecycle.launch_backoff.workloads import reschedulable_pods, re
 from agent.core.scheduling.pod_classification import pods_launched_for
 from agent.core.state.backoffs import BackoffKind, Backoffs, after_failure, by_stored_key, find_last
 from agent.core.state.cluster import ClusterState
+from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.names import PodKey
-from agent.model.plan import Backoff, Placement
+from agent.model.plan import Placement
 from agent.model.reasons import Reason
 
 NOT_SERVED: Final = "NotServed"
@@ -72,8 +73,8 @@ def _backoff_after_useless_node(cluster: ClusterState, claim: NodeClaim, pod: Po
     previous = find_last(cluster.snapshot, BackoffKind.LAUNCH, workload_id_of(pod))
     if previous is not None:
         assert claim.meta.created_at is not None, "an object of the API server"
-        # Nodes that were launched together count as one failure. For a useless node, ``ended_at`` is when it joined.
-        if previous.claim == claim.name or claim.meta.created_at < previous.ended_at:
+        # Nodes that were launched together count as one failure. For a useless node, ``failed_at`` is when it joined.
+        if previous.claim == claim.name or claim.meta.created_at < previous.failed_at:
             return None
 
     backoff = after_failure(

@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from agent.model import names
 from agent.model.ec2 import CapacityError
-from agent.model.plan import InProcessState, Snapshot
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.snapshot import Snapshot
 from tests.build import NOW, conditions
 from tests.core.disruption.rules_disruption_helpers import OLD, READY, Own, own, world
 from tests.core.provisioning.all_or_nothing_gangs_helpers import gang

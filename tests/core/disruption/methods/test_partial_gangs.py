@@ -16,8 +16,12 @@ from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid
 from agent.core.verification.gangs import check_gangs_can_start
 from agent.model import names
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import Backoff, StateConfigMap, StoredState
 from agent.model.kubernetes import DISRUPTED, DisruptionBudget
-from agent.model.plan import Backoff, DecisionSettings, InProcessState, Plan, Snapshot, StateConfigMap, StoredState
+from agent.model.plan import Plan
 from agent.model.reasons import Reason
 from agent.wire.pod_groups import gang_spec
 from tests.build import NOW, conditions, meta, pod, pool

@@ -11,8 +11,10 @@ from agent.core.explanations.nodes import explain_node
 from agent.model import names
 from agent.model.actions import BeginTermination, DisruptNode, TerminateMachine, UndisruptNode
 from agent.model.ec2 import CapacityError
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.in_process_state import InProcessState
 from agent.model.kubernetes import DISRUPTED, Condition, DisruptionBudget
-from agent.model.plan import DecisionSettings, InProcessState, Plan
+from agent.model.plan import Plan
 from tests.build import NOW, after_failed_replacement, meta, pool
 from tests.core.disruption.methods.repair_helpers import full, marked, reporting, sick, unready
 from tests.core.disruption.replacement_helpers import coming

@@ -8,9 +8,10 @@ import pytest
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.ec2 import Offering
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DisruptionBudget
 from agent.model.names import ClassName
-from agent.model.plan import DecisionSettings, Snapshot
 from agent.model.scheduling_constraints import Requirement
 from agent.report.costs import cost_text
 from agent.report.costs.optimal_fleet_price import fresh_packing

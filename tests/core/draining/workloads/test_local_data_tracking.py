@@ -11,7 +11,7 @@ from agent.core.draining.workloads.local_data_tracking import update_data_record
 from agent.core.draining.workloads.pod_storage import DataLocation, data_location_of
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.plan import StateConfigMap
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.scheduling_constraints import Requirement
 from agent.model.user_messages import UserMessage
 from agent.model.volumes import PersistentVolume, PersistentVolumeClaim, StorageClass

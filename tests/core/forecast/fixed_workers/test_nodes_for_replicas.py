@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.core.forecast.fixed_workers.removable_workers import find_removable_workers
 from agent.model import names
-from agent.model.plan import DecisionSettings
+from agent.model.inputs.decision_settings import DecisionSettings
 from tests.core.disruption.replica_separation_helpers import POOL, replica, with_deployments
 from tests.core.disruption.rules_disruption_helpers import world
 from tests.core.forecast.fixed_workers.removable_workers_helpers import fixed

@@ -7,8 +7,8 @@ from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacem
 from agent.core.state.cluster import ClusterState
 from agent.migration.worker_removal_warnings import find_removal_warnings
 from agent.model import names
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Node, PodDisruptionBudget, Service
-from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import PersistentVolume, PersistentVolumeClaim
 from tests.build import amounts, meta, pod, snapshot

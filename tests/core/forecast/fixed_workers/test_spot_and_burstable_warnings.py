@@ -10,8 +10,8 @@ from agent.core.forecast.fixed_workers.shared_nodes import with_shared_nodes
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.ec2 import Offering
+from agent.model.inputs.snapshot import FixedInstance
 from agent.model.kubernetes import Node, Taint, Toleration
-from agent.model.plan import FixedInstance
 from agent.model.scheduling_constraints import Requirement
 from tests.build import ZONE_A, amounts, instance_type, meta, pod, pool, snapshot
 from tests.report.costs.advice_helpers import LIKE_WORKERS, Team

@@ -10,8 +10,10 @@ import pytest
 
 from agent.core.forecast.history_replay.replay import PodLifetime, ReplayResult, replay
 from agent.model import names
+from agent.model.inputs.decision_settings import DecisionSettings
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import ClosedWindow, DisruptionBudget, Meta, Pod
-from agent.model.plan import DecisionSettings, Snapshot, StateConfigMap
 from agent.model.pod_wait_times import ESTIMATED_WAIT_SECONDS
 from agent.model.scheduling_constraints import HostPort, PreferredTerm, Requirement
 from tests.build import NOW, amounts, pod, pool, snapshot

@@ -13,9 +13,9 @@ from agent.core.scheduling.taints import first_untolerated_taint
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.ec2 import InstanceType
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.kubernetes import Pod
 from agent.model.names import ClassName, InstanceTypeName, ProviderId
-from agent.model.plan import DecisionSettings
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, TYPES, instance_type, meta, node_class, pod, pool
