@@ -21,11 +21,11 @@ from agent.core.disruption.oversized_job_nodes import shrink_times
 from agent.core.disruption_blockers.recently_moved_pods import recent_moves
 from agent.core.draining import (
     deleted_pools,
-    single_replica_hand_over,
     single_replica_rollback,
     target_group_membership,
 )
 from agent.core.draining.drain_steps import DrainPlanner
+from agent.core.draining.hand_overs import release_endings
 from agent.core.draining.workloads import local_data_tracking
 from agent.core.draining.workloads.move_records import ready_counts_before_moves
 from agent.core.exception_barrier import ExceptionBarrier
@@ -156,7 +156,7 @@ def _deferred_writes(
         actions += unblock_pool_deletions(cluster)
     # In a hand-over, a single replica's replacement pod is started before the old pod is evicted.
     with barrier.guard("canceled hand-overs"):
-        actions += single_replica_hand_over.cancellations(cluster)
+        actions += release_endings.end_releases(cluster)
     with barrier.guard("pod rollbacks"):
         actions += single_replica_rollback.actions(cluster, {event.claim.name for event in pod_events})
     with barrier.guard("tests of the pod network"):

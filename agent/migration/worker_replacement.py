@@ -31,7 +31,7 @@ from agent.core.draining import single_replica_rollback
 from agent.core.draining.eviction_order import wait_timeout
 from agent.core.draining.failing_replacement_pods import stalled_move_warnings
 from agent.core.draining.fixed_workers import DRAIN_ANNOTATIONS, is_drained_fixed_worker
-from agent.core.draining.single_replica_hand_over import cancellations
+from agent.core.draining.hand_overs.release_endings import end_releases
 from agent.core.lifecycle.cordons import CordonRequest, CordonState, build_cordon_write
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import CordonAnnotation, CordonReason, is_cordoned_by_other
@@ -137,7 +137,7 @@ class WorkerReplacement:
         # In a hand-over, a pod is released from its ReplicaSet and serves until its replacement is available. Give
         # such pods back to their owners. The daemon would do the same, but it may be down.
         snapshot = self._read_snapshot(None)
-        for action in cancellations(ClusterState.of(snapshot)):
+        for action in end_releases(ClusterState.of(snapshot)):
             if isinstance(action, ReturnPod) and action.node in node_names:
                 pod_path = api_paths.pods(action.pod.namespace, action.pod.name)
                 self._api.merge_patch(pod_path, {"metadata": action.metadata})

@@ -12,7 +12,7 @@ the first new node to become Ready gets them all. One Deployment at a time is se
 5. Return the pod to its ReplicaSet once the replacement is available or has failed. The ReplicaSet then deletes its
    surplus pod: the replacement if that is not ready, else one of those that share a node.
 
-Steps 3 and 5 are called a hand-over (``single_replica_hand_over``). With it, the Service never has fewer ready pods.
+Steps 3 and 5 are called a hand-over (``hand_overs``). With it, the Service never has fewer ready pods.
 ``plan_separation`` derives each cycle's step from the taint and the released pod, so a restarted daemon can finish the
 move, and a taint that no move needs is removed in the next cycle.
 
@@ -39,7 +39,7 @@ from agent.core.disruption_blockers.colocated_replicas import (
     pods_sharing_one_node,
     separation_blocker,
 )
-from agent.core.draining import single_replica_hand_over as hand_over
+from agent.core.draining.hand_overs import release_actions, released_pods, separation_waits
 from agent.core.draining.pod_destinations import PodPlacements
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state import backoffs
@@ -132,8 +132,8 @@ def plan_separation(cluster: ClusterState, scheduled: SchedulingResult) -> Separ
     """Return the next step for one Deployment. ``scheduled`` has the placements of pending pods, which come first."""
     snapshot = cluster.snapshot
     # A hand-over that has begun is finished first, even if separation has been paused or disabled since.
-    for pod in cluster.once(hand_over.released_pods):
-        wait = hand_over.separation_wait(cluster, pod)
+    for pod in cluster.once(released_pods.find_released_pods):
+        wait = separation_waits.separation_wait(cluster, pod)
         if wait is not None:
             return Separation(_AwaitReplacementPod(wait.tainted_node), next_at=wait.until)
 
@@ -233,7 +233,7 @@ def _next_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: Sc
         return Separation(_TaintSharedNode(placement, replicas.node))
 
     reason = Reason(SEPARATION_REASON, f"{describe_colocation(cluster, replicas)}, so one moves to another node")
-    step = _ReleasePod(placement, replicas.node, hand_over.release(cluster, pod, reason))
+    step = _ReleasePod(placement, replicas.node, release_actions.release(cluster, pod, reason))
     is_retry = _is_being_released(cluster, replicas)
     new_backoffs = {} if is_retry else backoffs_after_release(cluster, replicas, reason)
     return Separation(step, new_backoffs, next_at=cluster.snapshot.now + _RELEASE_RETRY_PERIOD)

@@ -10,8 +10,9 @@ from agent.core.disruption_blockers.blocker import ALSO_BLOCKED_BY, BlockerKind,
 from agent.core.disruption_blockers.candidates import Candidate, pods_needing_new_node
 from agent.core.disruption_blockers.override_deadlines import time_to_drain
 from agent.core.disruption_blockers.unused_local_volumes import describe_reserved_capacity, pvcs_at_risk
-from agent.core.draining import single_replica_blockers, single_replica_hand_over
+from agent.core.draining import single_replica_blockers
 from agent.core.draining.eviction_order import tolerates_drain_taint
+from agent.core.draining.hand_overs import released_pods, separation_waits
 from agent.core.draining.workloads.awaited_replacements import find_unready_replacement
 from agent.core.draining.workloads.downtime_causes import DowntimeCause
 from agent.core.draining.workloads.replica_roles import is_serving_replica
@@ -83,13 +84,13 @@ def blocked_by_unready_replacement(cluster: ClusterState, candidate: Candidate) 
 def blocked_by_separation(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
     """Block the old and the new node of a replica that is being handed over because all replicas shared one node."""
     # The old pod of a hand-over is *released*: it has been taken out of its ReplicaSet, and still runs.
-    if not cluster.once(single_replica_hand_over.released_pods):
+    if not cluster.once(released_pods.find_released_pods):
         return None
     for pod in candidate.pods:
-        old_pod = pod if pod.released_from else single_replica_hand_over.released_predecessor(cluster, pod)
+        old_pod = pod if pod.released_from else released_pods.released_predecessor(cluster, pod)
         if old_pod is None:
             continue
-        if wait := single_replica_hand_over.separation_wait(cluster, old_pod):
+        if wait := separation_waits.separation_wait(cluster, old_pod):
             message = (
                 f"pod {old_pod.key} is being handed over (it serves until a new pod is ready on another node), because "
                 "all replicas of its Deployment ran on one node"

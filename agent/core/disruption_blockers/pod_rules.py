@@ -15,9 +15,9 @@ from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocke
 from agent.core.disruption_blockers.candidates import Candidate, all_pods_of
 from agent.core.disruption_blockers.recently_moved_pods import movable_again_at
 from agent.core.disruption_blockers.unmovable_pods import first_bare_pod
-from agent.core.draining import single_replica_hand_over
 from agent.core.draining.delay_warnings import describe_unfinished_work, endless_work_advice
 from agent.core.draining.eviction_order import STUCK_AFTER, must_stop_before_termination
+from agent.core.draining.hand_overs import separation_waits
 from agent.core.draining.workloads.downtime_causes import DowntimeCause, find_pdb_cause
 from agent.core.scheduling.do_not_disrupt import find_pod_protection
 from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction, protected_until
@@ -37,7 +37,7 @@ def blocked_by_bare_pod(cluster: ClusterState, candidate: Candidate) -> Disrupti
     """Block a node with a pod that no controller would create again."""
     bare_pods = (pod for pod in candidate.pods if not pod.owner_kind)
     # A pod that is being handed over to separate replicas has no controller either, but its replacement is on the way.
-    pod = first_bare_pod(pod for pod in bare_pods if single_replica_hand_over.separation_wait(cluster, pod) is None)
+    pod = first_bare_pod(pod for pod in bare_pods if separation_waits.separation_wait(cluster, pod) is None)
     if pod is None:
         return None
     message = f"pod {pod.key} has no controller, so it would not be recreated after an eviction"

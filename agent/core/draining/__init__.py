@@ -9,7 +9,7 @@ Start with the subpackage ``termination``, which takes a deleted NodeClaim from 
 * ``eviction_order``, ``next_evictions``: the basic types, which pods must be evicted, and in which order.
 * ``pod_destinations``, ``pods_without_destination``, ``deleted_pools``: whether another node can take a pod.
 * ``memory_aware_pacing``, ``pdbs_of_dying_pods``, the subpackage ``turns``: how many pods may be evicted at once.
-* ``single_replica_*``, ``hand_over_obstacles``: workloads with one pod.
+* ``single_replica_*``, ``hand_over_obstacles``, the subpackage ``hand_overs``: workloads with one pod.
 * ``failing_replacement_pods``: replacement pods that do not start.
 * ``database_standbys``, ``databases_at_closing``, ``longhorn_turns``, ``disk_retention``: data.
 * The subpackage ``load_balancers``, and ``target_group_membership``: traffic.

@@ -1,6 +1,6 @@
 """Finds what prevents a pod's hand-over, and the edits that would allow it.
 
-In a hand-over (``single_replica_hand_over``), a Deployment's only pod serves until its replacement is ready, so the two
+In a hand-over (``hand_overs``), a Deployment's only pod serves until its replacement is ready, so the two
 run side by side for a moment. Not every workload allows that. An "obstacle" is a reason why the pod is evicted instead.
 Consolidation is optional, so it has more obstacles than other drains.
 

@@ -21,7 +21,7 @@ from datetime import timedelta
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from agent.core.draining.single_replica_hand_over import released_predecessor
+from agent.core.draining.hand_overs.released_pods import released_predecessor
 from agent.core.draining.workloads.move_records import single_replicas_by_old_node
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.lifecycle.cordons import UNCHANGED, CordonRequest, CordonState

@@ -15,8 +15,8 @@ import msgspec
 
 from agent.core.disruption.replica_separation import separated_pods
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
+from agent.core.draining.hand_overs.released_pods import is_released, is_separating
 from agent.core.draining.memory_leaks import LEAK_BACKOFF, LIMIT_CODES, find_leaks, reason_with_leak_advice
-from agent.core.draining.single_replica_hand_over import is_released, is_separating
 from agent.core.lifecycle.scheduler_disagreements import scheduler_objections
 from agent.core.memory_usage.effective_requests import describe_effective_request, with_used_memory
 from agent.core.provisioning.limits import LimitTracker

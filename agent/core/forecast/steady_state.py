@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.core.disruption_blockers.pdb_status import with_pdb_status
-from agent.core.draining.single_replica_hand_over import is_released
+from agent.core.draining.hand_overs.released_pods import is_released
 from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.scheduling.eviction_rules import group_pods_by_pdb
 from agent.core.scheduling.pod_classification import is_active

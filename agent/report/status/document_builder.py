@@ -25,7 +25,7 @@ from agent.aws.price_table import PriceTable
 from agent.core.disruption_blockers.blocker import BlockerKind
 from agent.core.disruption_blockers.candidates import finishing_reason
 from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED, BudgetTracker, next_budget_change
-from agent.core.draining.single_replica_hand_over import is_released
+from agent.core.draining.hand_overs.released_pods import is_released
 from agent.core.explanations.instances_without_pods import describe_test_node
 from agent.core.lifecycle.startup_durations import FIRST_POD, measure_startup
 from agent.core.provisioning.provisioning_request_status import request_progress

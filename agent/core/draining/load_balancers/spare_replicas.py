@@ -4,8 +4,8 @@ Such a pod stops serving when its node is excluded from load balancers. If sever
 workload, they take turns, in the order in which ``replica_turns`` evicts those pods.
 """
 
-from agent.core.draining import single_replica_hand_over
 from agent.core.draining.eviction_order import Drain, wait_timeout
+from agent.core.draining.hand_overs import drain_hand_overs, released_pods
 from agent.core.draining.load_balancers.targets import draining_nodes, nodes_out_of_service
 from agent.core.draining.turns.queue_order import queue_position
 from agent.core.draining.workloads.replica_roles import is_serving_replica
@@ -27,9 +27,9 @@ def may_stop_serving(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
     """
     if _is_eviction_forbidden(cluster, pod):
         return False
-    if single_replica_hand_over.is_released(pod):
+    if released_pods.is_released(pod):
         # In a hand-over, a single replica serves until its replacement does.
-        return single_replica_hand_over.released_pod_blocker(cluster, drain, pod) is None
+        return drain_hand_overs.released_pod_blocker(cluster, drain, pod) is None
     if not is_serving_replica(cluster, pod) or pod.key not in drain.placements.ready_targets:
         return False
 
