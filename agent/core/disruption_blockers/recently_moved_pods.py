@@ -21,7 +21,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.core.draining.workloads.move_records import pods_being_moved
-from agent.core.draining.workloads.workload_replicas import MAX_JOB_BACKOFF, replicas_of
+from agent.core.draining.workloads.moves import MAX_JOB_BACKOFF, move_end_after
+from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.pod_classification import is_pending, is_reschedulable, name_stem, pods_launched_for
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
@@ -78,9 +79,7 @@ def _periods_without_further_evictions(cluster: ClusterState) -> dict[_OwnerUid,
     periods: dict[_OwnerUid, MovePeriod] = {}
     for owner_uid, (start, end) in cluster.snapshot.configmap.stored.recent_moves.items():
         if end == ONGOING:
-            # The period ends in the future, because a Job may delay its replacement pod.
-            latest_replacement_at = now.replace(microsecond=0) + MAX_JOB_BACKOFF
-            periods[owner_uid] = MovePeriod(start, latest_replacement_at)
+            periods[owner_uid] = MovePeriod(start, move_end_after(now.replace(microsecond=0)))
         elif end > now - retention or replicas_of(cluster, owner_uid).lacks_replacement:
             periods[owner_uid] = MovePeriod(start, end)
     return periods

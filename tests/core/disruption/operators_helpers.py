@@ -2,7 +2,7 @@
 
 from datetime import timedelta
 
-from agent.core.draining.workloads.workload_replicas import MAX_JOB_BACKOFF
+from agent.core.draining.workloads.moves import MAX_JOB_BACKOFF
 from agent.model.inputs.stored_state import MovePeriod, ReplicasBeforeDrain, StateConfigMap, StoredState
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import OLD, small

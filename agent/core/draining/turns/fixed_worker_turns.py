@@ -45,7 +45,7 @@ def replacement_pods_blocker(cluster: ClusterState, since: datetime | None = Non
         replicas = replicas_of(cluster, owner_uid)
         if replicas.last_move is None or not replicas.lacks_replacement:
             continue
-        _, move_ends_at = replicas.last_move
+        move_ends_at = replicas.last_move.end
         if since is not None and move_ends_at < since:
             continue
         if any(pod.restart_policy != "Always" for pod in replicas.pods):

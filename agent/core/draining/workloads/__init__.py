@@ -3,7 +3,8 @@
 Drains use this to pace evictions, and ``disruption_blockers`` to decide whether a drain may begin at all.
 
 * Availability: start with ``workload_replicas``, which groups pods into workloads, and ``workload_recovery``, which
-  finds missing replacement pods. ``replica_roles`` and ``tied_pods`` answer questions about one pod.
+  finds missing replacement pods. They build on ``controllers``, and on ``moves``, which describes past evictions.
+  ``replica_roles`` and ``tied_pods`` answer questions about one pod.
   ``move_records`` stores what evictions have to restore, and ``awaited_replacements`` says how long to wait for it.
   ``service_endpoints`` says when a new pod receives traffic.
 * Data: start with ``pod_storage``, which says where a pod keeps its data. ``longhorn_replicas`` covers Longhorn, and

@@ -1,15 +1,16 @@
 """Finds the replacement pods that Joinery still waits for, and says how long it waits.
 
 Between an eviction and the binding of the replacement pod, the capacity that this pod needs looks free. Other drains
-and consolidation must not take it. Evicting a controller's pods is called a *move*; see ``workload_recovery``.
+and consolidation must not take it. Evicting a controller's pods is called a *move*; see ``moves``.
 """
 
 from collections.abc import Iterator
 from datetime import datetime
 
 from agent.core.draining.eviction_order import wait_timeout
+from agent.core.draining.workloads.moves import operator_timeout_at
 from agent.core.draining.workloads.workload_recovery import last_change
-from agent.core.draining.workloads.workload_replicas import operator_timeout_at, replicas_of
+from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState

@@ -1,75 +1,68 @@
 """Tells whether a workload has recovered from an eviction, or still lacks a replacement pod.
 
-Joinery should not evict more pods of a workload while the replacement of an evicted one is missing or not Ready. But
-Kubernetes does not link a replacement pod to the pod that it replaces, and the workload may have had broken pods before
-the drain. So Joinery stores two things for each controller whose pods it evicts, which is called a *move*:
+Joinery should not evict more pods of a workload while the replacement of an evicted one is missing or not Ready.
 
-* The period of the move (``StoredState.recent_moves``). Pods that the controller creates in it count as replacement
-  pods.
-* How many of the controller's pods were Ready before (``StoredState.replicas_before_drain``). The move has to restore
-  that many, and no more.
+A *controller* is a pod's direct owner (``Pod.owner_uid``), such as a ReplicaSet. A *workload* is the same, except that
+all ReplicaSets of a Deployment form one workload. Evicting a controller's pods is called a *move*; see ``moves``.
 
-For example, a ReplicaSet has 3 pods, of which 2 are Ready, when a drain evicts one of those. The move is complete as
-soon as 2 are Ready again.
+After the only pod of a StatefulSet is evicted, the properties of ``WorkloadReplicas`` are true in these stages::
 
-In this module, a *controller* or *owner* is a pod's direct owner, such as a ReplicaSet. A *workload* is the same,
-except that all ReplicaSets of a Deployment form one workload.
+                                    old pod                     new pod
+                               terminating   gone     created   scheduled   Ready
+    lacks_replacement               x          x         x          x
+    is_down                         x          x         x          x
+    has_unplanned_replacement                  x         x
+    is_between_pods                            x
 
-``recently_moved_pods`` computes the periods, and ``move_records`` the counts. ``workload_replicas`` combines them with
-the current pods into a ``WorkloadReplicas``.
+A ReplicaSet skips the first two stages, because it creates the new pod as soon as the old one begins to terminate.
 """
 
 from collections import Counter
 from datetime import datetime
+from enum import Enum, auto
 from functools import cached_property
 
 import msgspec
 
+from agent.core.draining.workloads.moves import Move
 from agent.core.scheduling.pod_classification import is_active
-from agent.model.inputs.stored_state import MovePeriod
 from agent.model.kubernetes import Pod
 from agent.model.reasons import pluralize
 
 
+class Demand(Enum):
+    """Whether a workload still wants pods after a move."""
+
+    WANTS_PODS = auto()
+    """It wants a pod, even if none of its ReplicaSets does, as in the middle of a ``Recreate`` rollout."""
+    ABANDONED = auto()
+    """It has been deleted or scaled to zero, so no replacement will come."""
+    UNKNOWN = auto()
+    """Neither is known, or it has had no move."""
+
+
 class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
-    """The pods of one workload, and the state of its moves.
+    """The pods of one workload, and its moves. ``workload_replicas`` builds it.
 
     It is asked the same questions for each of its pods, so every property that scans the pods is cached.
-
-    A workload without a move has only ``pods`` and ``desired_count``. A controller in ``moves`` is always in
-    ``ready_to_restore``. It is also in ``incomplete_moves`` from when its Ready pods are recorded until its period has
-    ended and they are restored. So a move can be incomplete although ``is_restored`` is true already.
     """
 
     pods: list[Pod] = []
     """Its unfinished pods, including terminating ones. A crash-looping pod without a probe is shown as not Ready."""
     desired_count: int | None = None
     """Its desired number of pods, including the surge of a rollout. None if unknown, as for an operator's pods."""
-    moves: dict[str, MovePeriod] = {}
-    """The period of the last move, by controller UID."""
-    ready_to_restore: dict[str, int] = {}
-    """How many Ready pods that move has to restore, by controller UID."""
-    incomplete_moves: set[str] = set()
-    """The UIDs of the controllers whose move is not yet recorded as complete."""
-    wants_pods: bool = False
-    """For a workload with a move: whether it is known to want a pod, even if none of its ReplicaSets does.
+    moves: dict[str, Move] = {}
+    """The last move of each controller that has had one recently, by controller UID."""
+    demand: Demand = Demand.UNKNOWN
 
-    That is the case in the middle of a ``Recreate`` rollout.
-    """
-    is_abandoned: bool = False
-    """For a workload with a move: whether it has been deleted or scaled to zero, so that no replacement will come."""
-
-    @property
-    def last_move(self) -> MovePeriod | None:
-        """The period of the move that ends last, or None if there is no move."""
-        return max(self.moves.values(), key=_end_of, default=None)
+    # Counting pods
 
     @property
     def size(self) -> int:
         """How many pods it should have. If that is unknown, it is estimated, and terminating pods count too."""
         if self.desired_count is not None:
             return self.desired_count
-        return max(len(self.pods), sum(self.ready_to_restore.values()))
+        return max(len(self.pods), self._ready_to_restore)
 
     @cached_property
     def active_count(self) -> int:
@@ -96,32 +89,45 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
         """How many of its pods each node has. Pods without a node are counted under None."""
         return Counter(pod.node_name for pod in self.pods)
 
+    # Recovering from moves
+
+    @property
+    def last_move(self) -> Move | None:
+        """The move that ends last, or None if there is no move."""
+        return max(self.moves.values(), key=lambda move: move.end, default=None)
+
+    @cached_property
+    def moves_in_progress(self) -> dict[str, Move]:
+        """The ``moves`` that are in progress, by controller UID."""
+        return {uid: move for uid, move in self.moves.items() if move.is_in_progress}
+
+    @cached_property
+    def _ready_to_restore(self) -> int:
+        """How many Ready pods all its moves together have to restore."""
+        return sum(move.ready_to_restore for move in self.moves.values())
+
     def is_replacement(self, pod: Pod) -> bool:
         """Return whether the pod is a replacement for one that Joinery evicted."""
-        period = self.moves.get(pod.owner_uid)
-        created_at = pod.meta.created_at
-        if period is None or created_at is None:
+        move = self.moves.get(pod.owner_uid)
+        return move is not None and move.is_replacement(pod)
+
+    def _is_needed_replacement(self, pod: Pod) -> bool:
+        """Return whether the pod is a replacement, and its controller has fewer Ready pods than it has to restore."""
+        move = self.moves.get(pod.owner_uid)
+        if move is None or not move.is_replacement(pod):
             return False
-        start, end = period
-        if created_at < start:
-            return False
-        # While the move is incomplete, later pods count too. They replace a replacement that never became Ready.
-        return created_at <= end or pod.owner_uid in self.incomplete_moves
+        return self.ready_by_owner[pod.owner_uid] < move.ready_to_restore
 
     @property
     def is_down(self) -> bool:
         """Whether it has had no Ready pod since a move. This stays true if the user restarts its rollout."""
-        return self.wants_pods and bool(self.incomplete_moves) and not self.ready_count
-
-    def is_restored(self, owner_uid: str) -> bool:
-        """Return whether the controller has as many Ready pods as its last move has to restore."""
-        return self.ready_by_owner[owner_uid] >= self.ready_to_restore.get(owner_uid, 0)
+        return self.demand is Demand.WANTS_PODS and bool(self.moves_in_progress) and not self.ready_count
 
     @cached_property
     def unready_replacement(self) -> Pod | None:
         """The oldest replacement pod that is not Ready although its move still needs it, or None."""
         unready = [pod for pod in self.pods if not pod.ready and is_active(pod)]
-        awaited = [pod for pod in unready if self.is_replacement(pod) and not self.is_restored(pod.owner_uid)]
+        awaited = [pod for pod in unready if self._is_needed_replacement(pod)]
         if not awaited and self.is_down:
             # A rollout since the move has created a new ReplicaSet, whose pods now have to restore the workload.
             awaited = [pod for pod in unready if pod.owner_uid not in self.moves]
@@ -130,13 +136,13 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
     @cached_property
     def uncreated_replacements(self) -> int:
         """How many replacement pods have not been created yet."""
-        if not self.ready_to_restore or self.is_abandoned:
+        if not self.moves or self.demand is Demand.ABANDONED:
             return 0
         if not self.active_count and self.is_down:
             # The old ReplicaSet may want no pods by now, but the workload still needs at least one.
-            return max(1, sum(self.ready_to_restore.values()))
+            return max(1, self._ready_to_restore)
         active_by_owner = Counter(pod.owner_uid for pod in self.pods if is_active(pod))
-        return sum(max(0, owed - active_by_owner[owner_uid]) for owner_uid, owed in self.ready_to_restore.items())
+        return sum(max(0, move.ready_to_restore - active_by_owner[uid]) for uid, move in self.moves.items())
 
     @property
     def lacks_replacement(self) -> bool:
@@ -156,7 +162,7 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
 
         That is so if it has not been created, or if kube-scheduler has not tried to schedule it yet.
         """
-        if not self.incomplete_moves:
+        if not self.moves_in_progress:
             return False
         if self.is_between_pods:
             return True
@@ -172,14 +178,10 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
         for pod in self.pods:
             if is_unready_statefulset_pod(pod):
                 return f"pod {pod.key} of its StatefulSet is not ready"
-        if self.size > 1 and sum(pod.ready for pod in self.pods) == 1:
+        ready_including_terminating = sum(pod.ready for pod in self.pods)
+        if self.size > 1 and ready_including_terminating == 1:
             return "no other replica is ready"
         return ""
-
-
-def _end_of(period: MovePeriod) -> datetime:
-    _start, end = period
-    return end
 
 
 def is_unready_statefulset_pod(pod: Pod) -> bool:
