@@ -5,15 +5,12 @@ again.
 
 To detect an event, each cycle computes a digest of the node's pods and compares it with the one that this process saw
 last. So a node that is seen for the first time has no event. In Karpenter, a restart counts as an event on every node.
-
-Between cycles, one string is remembered for each NodeClaim: ``"DIGEST"``, or ``"DIGEST TIME"`` while the NodeClaim does
-not show the event at TIME yet. That way, a write that failed is retried with the original time.
 """
 
 import hashlib
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Final, NamedTuple, Self
 
 from agent.core.scheduling.pod_classification import is_expendable
 from agent.core.state.cluster import ClusterState, object_ref
@@ -26,6 +23,32 @@ _MIN_TIME_BETWEEN_EVENTS: Final = timedelta(seconds=10)
 """Limits the writes to the NodeClaim of a node whose pods change all the time."""
 
 
+class PodEvents(NamedTuple):
+    """The pod events that one cycle has detected."""
+
+    actions: tuple[RecordPodEvent, ...]
+    seen_pods: dict[ClaimUid, str]
+    """What to remember until the next cycle: an encoded ``_SeenPods`` for each NodeClaim."""
+
+
+class _SeenPods(NamedTuple):
+    """What this process last saw on a node. Saved snapshots and plans contain it as a string."""
+
+    digest: str
+    unwritten_event_at: datetime | None = None
+    """The time of an event that the NodeClaim does not show yet. A write that failed is retried with this time."""
+
+    @classmethod
+    def decode(cls, text: str) -> Self:
+        digest, _, time = text.partition(" ")
+        return cls(digest, datetime.fromisoformat(time) if time else None)
+
+    def encode(self) -> str:
+        if self.unwritten_event_at is None:
+            return self.digest
+        return f"{self.digest} {self.unwritten_event_at.isoformat()}"
+
+
 def pods_that_count(pods: Collection[Pod]) -> list[Pod]:
     """Return those of a node's pods whose start or end restarts consolidateAfter.
 
@@ -36,53 +59,52 @@ def pods_that_count(pods: Collection[Pod]) -> list[Pod]:
     return non_job_pods or list(pods)
 
 
-def detect_pod_events(
-    cluster: ClusterState, shrink_at: Mapping[ClaimUid, datetime]
-) -> tuple[tuple[RecordPodEvent, ...], dict[ClaimUid, str]]:
-    """Detect the nodes that have gained or lost pods.
+def detect_pod_events(cluster: ClusterState, ignore_jobs_from: Mapping[ClaimUid, datetime]) -> PodEvents:
+    """Return the actions that update lastPodEventTime for the nodes that have gained or lost pods.
 
-    Args:
-        cluster: The cluster's state.
-        shrink_at: For each node that is far too large for its recent Jobs, the time from which further Jobs no longer
-            restart consolidateAfter.
-
-    Returns:
-        The actions that update lastPodEventTime, and the string to remember for each NodeClaim until the next cycle.
+    ``ignore_jobs_from`` has, for each node that is far too large for its recent Jobs, the time from which further Jobs
+    no longer restart consolidateAfter.
     """
     now = cluster.snapshot.now
-    previous_states = cluster.snapshot.in_process_state.pod_digests
     actions = []
-    next_states = {}
+    seen_pods = {}
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
         if node is None or not claim.uid or claim.meta.deleted_at is not None:
             continue
-        is_due_to_shrink = claim.uid in shrink_at and shrink_at[claim.uid] <= now
-        pods = _relevant_pods(cluster, node, only_long_running=is_due_to_shrink)
-        current_digest = _digest(pods)
-
-        previous_state = previous_states.get(claim.uid, current_digest)  # so a node that is new to us has no event
-        seen_digest, _, unwritten_time = previous_state.partition(" ")
-        event_at = datetime.fromisoformat(unwritten_time) if unwritten_time else None
+        ignores_jobs = claim.uid in ignore_jobs_from and ignore_jobs_from[claim.uid] <= now
+        pods = _relevant_pods(cluster, node, only_long_running=ignores_jobs)
+        previous = _previously_seen(cluster, claim.uid, pods)
         if claim.name in cluster.snapshot.busy:
             # Another action on this NodeClaim is in progress. Keep the old digest, so that a change is detected later.
-            next_states[claim.uid] = previous_state
+            seen_pods[claim.uid] = previous.encode()
             continue
 
-        # A throttled change keeps the old digest, so it is detected later. A node that becomes empty is not throttled.
-        recorded_at = claim.last_pod_event_at
-        is_throttled = bool(pods) and recorded_at is not None and now - recorded_at < _MIN_TIME_BETWEEN_EVENTS
-        if seen_digest != current_digest and not is_throttled:
-            seen_digest = current_digest
-            event_at = _round_up_to_second(now)
-
-        if event_at is None or (recorded_at is not None and recorded_at >= event_at):
-            next_states[claim.uid] = seen_digest  # there is no event, or the NodeClaim already shows it
-        else:
-            next_states[claim.uid] = f"{seen_digest} {event_at.isoformat()}"
+        seen = _seen_now(previous, pods, claim.last_pod_event_at, now)
+        seen_pods[claim.uid] = seen.encode()
+        if seen.unwritten_event_at is not None:
             reason = Reason("StatusChanged", f"the pods of node {node.name} have changed ({len(pods)} now)")
-            actions.append(RecordPodEvent(reason=reason, claim=object_ref(claim.meta), at=event_at))
-    return tuple(actions), next_states
+            actions.append(RecordPodEvent(reason=reason, claim=object_ref(claim.meta), at=seen.unwritten_event_at))
+    return PodEvents(tuple(actions), seen_pods)
+
+
+def _previously_seen(cluster: ClusterState, uid: ClaimUid, pods: list[Pod]) -> _SeenPods:
+    """Return what the last cycle saw on the node, or the current pods if this process has not seen it."""
+    encoded = cluster.snapshot.in_process_state.pod_digests.get(uid)
+    return _SeenPods(_digest(pods)) if encoded is None else _SeenPods.decode(encoded)
+
+
+def _seen_now(previous: _SeenPods, pods: list[Pod], recorded_at: datetime | None, now: datetime) -> _SeenPods:
+    """Return what to remember about a node that has these pods. ``recorded_at`` is its current lastPodEventTime."""
+    digest = _digest(pods)
+    # A throttled change keeps the old digest, so it is detected later. A node that becomes empty is not throttled.
+    is_throttled = bool(pods) and recorded_at is not None and now - recorded_at < _MIN_TIME_BETWEEN_EVENTS
+    is_new_event = digest != previous.digest and not is_throttled
+    seen = _SeenPods(digest, _round_up_to_second(now)) if is_new_event else previous
+
+    event_at = seen.unwritten_event_at
+    is_written = event_at is not None and recorded_at is not None and recorded_at >= event_at
+    return _SeenPods(seen.digest) if is_written else seen
 
 
 def _relevant_pods(cluster: ClusterState, node: Node, *, only_long_running: bool) -> list[Pod]:
