@@ -2,7 +2,7 @@
 
 A Node joins with the *unregistered taint*, which keeps pods off it. Registering it replaces that taint with the
 NodeClaim's labels and taints. If the node cannot take its pods yet, it also gets the *startup cordon*, which
-``nodeclaim_initialization`` lifts later.
+``starting_nodes.startup_cordon`` lifts later.
 
 A *booked* node is reserved for a ProvisioningRequest, and stays cordoned until those pods arrive.
 """
@@ -11,10 +11,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.lifecycle.pod_network import network_test
-from agent.core.lifecycle.pod_network_readiness import lacks_network, routes_due_at
 from agent.core.lifecycle.reconcile_results import ReconcileResult, deadline_after, delete_step
-from agent.core.lifecycle.uncordoning import awaited_pods, cordoned_until
+from agent.core.lifecycle.starting_nodes.startup_cordon import needs_startup_cordon
+from agent.core.lifecycle.uncordoning import awaited_pods
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.model import names
 from agent.model.actions import RegisterNode
@@ -79,8 +78,8 @@ def _register_action(cluster: ClusterState, claim: NodeClaim, node: Node) -> Reg
     annotations = {key: value for key, value in claim.meta.annotations.items() if not key.startswith("joinery.sh/")}
 
     is_booked = names.BOOKED_FOR in claim.meta.annotations  # it then has a cordon of its own
-    needs_startup_cordon = not is_booked and _needs_startup_cordon(cluster, claim, node, taints)
-    if needs_startup_cordon:
+    gets_startup_cordon = not is_booked and needs_startup_cordon(cluster, claim, node, taints)
+    if gets_startup_cordon:
         annotations[names.STARTUP_CORDON] = "true"
 
     has_registered_label = node.meta.labels.get(names.REGISTERED) == "true"
@@ -93,20 +92,9 @@ def _register_action(cluster: ClusterState, claim: NodeClaim, node: Node) -> Reg
         taints=taints,
         # If an earlier action has updated the Node, only the NodeClaim's condition is left to write.
         is_already_synced=has_registered_label and not node.has_taint(names.UNREGISTERED_TAINT),
-        pods=() if needs_startup_cordon else tuple(object_ref(pod.meta) for pod in awaited_pods(cluster, claim)),
-        cordon=is_booked or needs_startup_cordon,
+        pods=() if gets_startup_cordon else tuple(object_ref(pod.meta) for pod in awaited_pods(cluster, claim)),
+        cordon=is_booked or gets_startup_cordon,
     )
-
-
-def _needs_startup_cordon(cluster: ClusterState, claim: NodeClaim, node: Node, taints: tuple[Taint, ...]) -> bool:
-    """Return whether Joinery should cordon the node, which is about to get these taints, until it can take pods."""
-    is_cordoned_by_other = node.unschedulable and names.STARTUP_CORDON not in node.meta.annotations
-    if is_cordoned_by_other:
-        return False  # that cordon must not be taken over, and later lifted
-    cannot_take_pods = cordoned_until(cluster, claim, node, taints) is not None
-    # ``uncordon_step`` waits for the same things. A new reason to wait is needed in both places.
-    awaits_network = lacks_network(cluster, node) or routes_due_at(cluster, node) is not None
-    return cannot_take_pods or awaits_network or network_test.has_reference_node(cluster, claim)
 
 
 def _taints_after_registration(claim: NodeClaim, node: Node) -> tuple[Taint, ...]:

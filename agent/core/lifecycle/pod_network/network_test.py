@@ -10,7 +10,7 @@ also runs on a *reference node*, which is a worker that is in service. ``nodes_t
 fails only if the probe fails on the new node and passes on the reference node. Without a reference node, or without a
 result in time, the new node is uncordoned. A user who uncordons it ends the test too.
 
-``nodeclaim_registration`` cordons a node that ``has_reference_node``. ``nodeclaim_initialization`` then asks
+``starting_nodes.startup_cordon`` cordons a node that ``has_reference_node``. It then asks
 ``failure_of`` and ``result_due_at``, and uncordons the node only if both return None. ``label_writes`` keeps the
 test's state on the Node:
 
