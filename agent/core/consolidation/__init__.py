@@ -13,7 +13,8 @@ They use two quick estimates, ``fit_on_existing_nodes`` and ``price_on_new_nodes
 
 * ``savings``: a saving must justify the evictions that it takes.
 * ``cpu_credits``: a burstable instance may cost more than its list price.
-* ``replica_spread``: a Service's replicas must not end up on one node.
+* ``serving_replicas``: a Service's replicas must not end up on one node. ``replica_spread`` enforces that in the plan,
+  and ``colocation_risk`` predicts whether kube-scheduler will follow the plan.
 * ``pod_restrictions``: pods keep their met preferences and their spread, as hard requirements.
 * ``pods_without_requests``: a pod that requests no memory still needs some.
 """
