@@ -4,12 +4,13 @@
 nodes are not handled here. Prices are in nano-dollars per hour throughout.
 
 * ``underutilized_nodes``: the strategy, that is, which sets of nodes to try and in what order. Start here.
+* ``node_rankings``: ranks the nodes for that strategy.
 * ``find_commands``: runs that strategy with the real scheduler.
 * ``why_unconsolidated``: explains why the other nodes are not consolidated.
-* ``replacement_planner``: finds the replacement for one set of nodes.
+* ``replacement_planner``: finds the replacement for one set of nodes. ``objections`` describes how that can fail.
 * ``validation``: checks a result again, because the cluster changes while the search runs.
 
-They use two quick estimates, ``fit_on_existing_nodes`` and ``price_on_new_nodes``, and these rules:
+They use quick estimates (``fit_on_existing_nodes``, ``price_on_new_nodes`` and ``node_estimates``), and these rules:
 
 * ``savings``: a saving must justify the evictions that it takes.
 * ``cpu_credits``: a burstable instance may cost more than its list price.

@@ -1,7 +1,7 @@
 """Searches one snapshot for a consolidation.
 
-The result is a *command*, as in Karpenter: the nodes to remove, and their replacement. The base class, in
-``underutilized_nodes``, chooses which sets of nodes to try. Each set is checked with the real scheduler (see
+The result is a *command*, as in Karpenter: the nodes to remove, and their replacement.
+``underutilized_nodes`` chooses which sets of nodes to try. Each set is checked with the real scheduler (see
 ``replacement_planner``), under the stricter rules of ``pod_restrictions``.
 
 An *objection* is a message for users that says why a set of nodes cannot be consolidated. A *rejection* is an objection
@@ -18,21 +18,19 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.core.consolidation.fit_on_existing_nodes import PodMoveSimulator
+from agent.core.consolidation.node_estimates import NodeEstimates
+from agent.core.consolidation.node_rankings import in_drain_order
+from agent.core.consolidation.objections import Objection, ObjectionCause
 from agent.core.consolidation.pod_restrictions import PodRestrictions
 from agent.core.consolidation.price_on_new_nodes import NewNodePrices
 from agent.core.consolidation.replacement_planner import (
-    Objection,
+    PlanOutcome,
     ReplacementFinder,
     ReplacementPlanner,
     ValidationCheck,
 )
-from agent.core.consolidation.savings import (
-    ConsolidationCommand,
-    Replacement,
-    SavingsPolicy,
-    total_price,
-)
-from agent.core.consolidation.underutilized_nodes import ConsolidationStrategy
+from agent.core.consolidation.savings import ConsolidationCommand, SavingsPolicy, total_price
+from agent.core.consolidation.underutilized_nodes import NodeSetSearch
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
 from agent.core.provisioning.scheduling_run import start_scheduling
@@ -42,7 +40,6 @@ from agent.core.state.cluster import ClusterState
 from agent.core.verification.pod_moves import check_replacements_cheaper
 from agent.model.kubernetes import NodePool
 from agent.model.names import ClaimName, PodKey
-from agent.model.resources import Resources
 
 MAX_SINGLE_NODE_TRIES: Final = 10
 """This many nodes are tried one by one if no set of nodes can be removed. Each try takes as long as a decision."""
@@ -50,7 +47,7 @@ _MAX_UTILIZATION_TO_SHRINK: Final = 0.75
 """The next smaller node has half the size. One that is fuller than this would have to give away too many pods."""
 
 
-class ConsolidationSearch(ConsolidationStrategy):
+class ConsolidationSearch:
     """One search for nodes to consolidate. It changes its own simulation as it runs, so it cannot be repeated.
 
     Call either ``find_command`` or ``nodes_to_phase_out``.
@@ -102,18 +99,12 @@ class ConsolidationSearch(ConsolidationStrategy):
         self.candidates = candidates
 
         self._scheduling = start_scheduling(inputs, inputs.pods, PodMoveSimulator)
-        self.new_node_prices = NewNodePrices.of(self._scheduling)
-        group_by_pod = self.new_node_prices.group_by_pod
-        self._pod_groups: dict[ClaimName, list[int]] = {}
-        for candidate in candidates:
-            self._pod_groups[candidate.claim.name] = [group_by_pod[pod.key] for pod in candidate.pods]
+        self.estimates = NodeEstimates(cluster, candidates, NewNodePrices.of(self._scheduling))
 
         self.rejected_claims: set[ClaimName] = set()
         """The nodes that were tried alone and rejected. The caller may search again without them as candidates."""
         self.objections: dict[ClaimName, str] = {}
         """The latest objection to each node that was tried alone, for ``why_unconsolidated``."""
-
-    # Choosing nodes
 
     def find_command(self) -> ConsolidationCommand | None:
         """Return the nodes to remove now and their replacement, or None if no consolidation is worthwhile.
@@ -121,7 +112,15 @@ class ConsolidationSearch(ConsolidationStrategy):
         Raises:
             PlanInvalid: The final check found that the replacement is not cheaper, which is a bug.
         """
-        command = super().find_command() or self._try_single_nodes()
+        set_search = NodeSetSearch(
+            self.candidates,
+            self.estimates,
+            self.savings,
+            allowed_disruptions=self._allowed_disruptions,
+            find_drainable_nodes=lambda: self._drainable_nodes,
+            plan=self._plan_and_record_rejection,
+        )
+        command = set_search.find_command() or self._try_single_nodes()
         if command is not None:
             to_remove, replacement = command
             check_replacements_cheaper(self._cluster, total_price(to_remove), replacement.launches)
@@ -142,6 +141,10 @@ class ConsolidationSearch(ConsolidationStrategy):
         return search.find_command()
 
     @cached_property
+    def _drainable_nodes(self) -> list[Candidate]:
+        return self.simulate_drains(in_drain_order(self.candidates))
+
+    @cached_property
     def drainable_claims(self) -> set[ClaimName]:
         """The NodeClaims of the nodes whose pods fit on other nodes. The first use runs ``simulate_drains``."""
         return {candidate.claim.name for candidate in self._drainable_nodes}
@@ -156,27 +159,22 @@ class ConsolidationSearch(ConsolidationStrategy):
         promising.sort(key=lambda node: (node.job_rank, -best_savings[node], node.disturbance))
         # The estimate does not cover splitting a node's pods between existing nodes and a smaller new one.
         shrinkable = [node for node, saving in best_savings.items() if saving <= 0 and self._might_shrink(node)]
-        shrinkable.sort(key=lambda node: (self.utilization(node), node.disturbance))
+        shrinkable.sort(key=lambda node: (self.estimates.utilization(node), node.disturbance))
 
         for candidate in (promising + shrinkable)[:MAX_SINGLE_NODE_TRIES]:
-            outcome = self._plan_and_record_rejection(
-                (candidate,), launch=True, excluded_targets=self.inputs.excluded_nodes
-            )
-            if isinstance(outcome, Objection):
-                self.objections[candidate.claim.name] = outcome.message
-            elif objection := self.savings.objection((candidate,), outcome):
-                self.objections[candidate.claim.name] = objection
-            else:
-                return (candidate,), outcome
+            outcome = self._plan_and_record_rejection((candidate,), may_launch=True, excluded_targets=())
+            if isinstance(outcome, ConsolidationCommand):
+                return outcome
+            self.objections[candidate.claim.name] = outcome.message
         return None
 
     def _might_shrink(self, candidate: Candidate) -> bool:
         """Return whether a cheaper node might do if other nodes took some of the pods. No Job is restarted for that."""
         if len(candidate.pods) <= 1 or candidate.has_job_pods:
             return False
-        if self.utilization(candidate) > _MAX_UTILIZATION_TO_SHRINK:
+        if self.estimates.utilization(candidate) > _MAX_UTILIZATION_TO_SHRINK:
             return False
-        return self._is_enough_saving(candidate, candidate.price - self.price_lower_bound(candidate))
+        return self._is_enough_saving(candidate, candidate.price - self.estimates.price_lower_bound(candidate))
 
     def best_possible_saving(self, candidate: Candidate) -> float:
         """Return the most that removing this node could save, if its pods all go to existing nodes or to one new node.
@@ -186,15 +184,12 @@ class ConsolidationSearch(ConsolidationStrategy):
         if candidate.claim.name in self.drainable_claims:
             return candidate.price
         # The lower bound is much cheaper to compute than the price of a single node.
-        if not self._is_enough_saving(candidate, candidate.price - self.price_lower_bound(candidate)):
+        if not self._is_enough_saving(candidate, candidate.price - self.estimates.price_lower_bound(candidate)):
             return 0.0
-        return candidate.price - self._single_node_price(candidate)
+        return candidate.price - self.estimates.single_node_price([candidate])
 
     def _is_enough_saving(self, candidate: Candidate, saving: float) -> bool:
         return not self.savings.amount_objection((candidate,), saving)
-
-    def _single_node_price(self, candidate: Candidate) -> float:
-        return self.new_node_prices.single_node_price(self.pod_groups(candidate))
 
     def nodes_to_phase_out(self) -> list[Candidate]:
         """Return the nodes that should take no new pods, so that they can be removed once their pods have finished.
@@ -210,7 +205,8 @@ class ConsolidationSearch(ConsolidationStrategy):
         oversized = [
             candidate
             for candidate in ordered
-            if self.utilization(candidate) <= 1 / 2 and self._single_node_price(candidate) <= candidate.price / 2
+            if self.estimates.utilization(candidate) <= 1 / 2
+            and self.estimates.single_node_price([candidate]) <= candidate.price / 2
         ]
 
         # The oversized nodes will be removed, so the drains of the others cannot count on them. Taking them out of the
@@ -220,27 +216,8 @@ class ConsolidationSearch(ConsolidationStrategy):
         simulator.nodes = [node for node in simulator.nodes if node.name not in oversized_names]
         return [*oversized, *self.simulate_drains(ordered)]
 
-    # The base class's abstract methods
-
-    def allowed_disruptions(self, pool: NodePool) -> int:
+    def _allowed_disruptions(self, pool: NodePool) -> int:
         return self._budgets.allowed(pool, "Underutilized")[0]
-
-    def utilization(self, candidate: Candidate) -> float:
-        """Return the fraction of the node that its reschedulable pods request, measured by the most used resource.
-
-        The requests of the other pods, such as DaemonSet pods, are subtracted from the node's size first.
-        """
-        all_pods = self._cluster.pods_by_node[candidate.node.name]  # an empty node is never a candidate here
-        reschedulable = {pod.key for pod in candidate.pods}
-        overhead = Resources.total(
-            pod.requests for pod in all_pods if pod.key not in reschedulable and not pod.is_finished
-        )
-        available = candidate.node.allocatable - overhead
-        requests = Resources.total(pod.requests for pod in candidate.pods)
-        return max(amount / max(available.amount(resource), 1) for resource, amount in requests.items())
-
-    def pod_groups(self, candidate: Candidate) -> Sequence[int]:
-        return self._pod_groups[candidate.claim.name]
 
     def simulate_drains(self, ordered: Sequence[Candidate]) -> list[Candidate]:
         """Drain the nodes in the simulation, in this order. Return those whose pods all fit on the remaining nodes.
@@ -270,21 +247,20 @@ class ConsolidationSearch(ConsolidationStrategy):
                 drained.append(candidate)
         return drained
 
-    def plan_replacement(
-        self, to_remove: Sequence[Candidate], removed_later: Collection[str], *, launch: bool
-    ) -> Replacement | None:
-        excluded_targets = self.inputs.excluded_nodes.union(removed_later)
-        outcome = self._plan_and_record_rejection(to_remove, launch=launch, excluded_targets=excluded_targets)
-        return None if isinstance(outcome, Objection) else outcome
-
     def _plan_and_record_rejection(
-        self, to_remove: Sequence[Candidate], *, launch: bool, excluded_targets: Collection[str]
-    ) -> Replacement | Objection:
+        self, to_remove: Sequence[Candidate], *, may_launch: bool, excluded_targets: Collection[str]
+    ) -> PlanOutcome:
         """Plan a replacement for the nodes. If it is for a single node and is rejected, record that for the node."""
-        outcome = self._planner.plan(to_remove, launch=launch, excluded_targets=excluded_targets)
-        if isinstance(outcome, Objection) and outcome.is_rejection and len(to_remove) == 1:
+        all_excluded = self.inputs.excluded_nodes.union(excluded_targets)
+        outcome = self._planner.plan(to_remove, may_launch=may_launch, excluded_targets=all_excluded)
+        if (
+            isinstance(outcome, Objection)
+            and outcome.cause is not ObjectionCause.NO_REPLACEMENT
+            and len(to_remove) == 1
+        ):
             claim_name = to_remove[0].claim.name
             self.rejected_claims.add(claim_name)
-            if outcome.credits_message is not None:
-                self.objections[claim_name] = outcome.credits_message
+            last_objection = outcome.retry_objection or outcome
+            if last_objection.cause is ObjectionCause.CPU_CREDITS:
+                self.objections[claim_name] = last_objection.message
         return outcome

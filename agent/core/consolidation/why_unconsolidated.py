@@ -55,7 +55,7 @@ def _describe_objection(search: ConsolidationSearch, candidate: Candidate) -> st
         return search.objections[candidate.claim.name]
 
     if candidate.claim.name not in search.drainable_claims:
-        lower_bound = search.price_lower_bound(candidate)
+        lower_bound = search.estimates.price_lower_bound(candidate)
         if lower_bound == inf:
             return "no new node could be launched for those pods at present"
         max_saving = candidate.price - lower_bound

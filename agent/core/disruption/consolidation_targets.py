@@ -12,7 +12,6 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
-from agent.core.consolidation.underutilized_nodes import has_few_long_running_pods
 from agent.core.disruption.methods.expiration import ExpirationMethod, expires_soon
 from agent.core.disruption.methods.method import DisruptionMethod
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
@@ -135,9 +134,14 @@ def _has_long_running_pod(candidate: Candidate) -> bool:
     return any(pod.restart_policy == "Always" for pod in candidate.pods)
 
 
+def _long_running_pods_fit_in_a_quarter(candidate: Candidate) -> bool:
+    requests = _total_requests(pod for pod in candidate.pods if pod.restart_policy == "Always")
+    return Resources.total([requests] * 4).fits_in(candidate.node.allocatable)
+
+
 def _is_about_to_shrink(cluster: ClusterState, consolidation: DisruptionMethod, candidate: Candidate) -> bool:
     """Return whether the node's long-running pods need little of it, and only Jobs or a timer delay its replacement."""
-    if not has_few_long_running_pods(candidate) or not consolidation.why_disrupt(cluster, candidate):
+    if not _long_running_pods_fit_in_a_quarter(candidate) or not consolidation.why_disrupt(cluster, candidate):
         return False
     blocker = consolidation.find_blocker(cluster, candidate)
     if blocker is None or blocker.kind is BlockerKind.BACKOFF:  # a back-off may last for weeks
