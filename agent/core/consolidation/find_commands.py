@@ -30,6 +30,7 @@ from agent.core.consolidation.replacement_planner import (
     ValidationCheck,
 )
 from agent.core.consolidation.savings import ConsolidationCommand, SavingsPolicy, total_price
+from agent.core.consolidation.single_node_verdicts import SingleNodeEstimate, Verdict, estimate_single_node
 from agent.core.consolidation.underutilized_nodes import NodeSetSearch
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
@@ -154,11 +155,15 @@ class ConsolidationSearch:
 
         This is the fallback after the search for sets of nodes, in which one irreplaceable node can spoil a whole set.
         """
-        best_savings = {candidate: self.best_possible_saving(candidate) for candidate in self.candidates}
-        promising = [node for node, saving in best_savings.items() if self._is_enough_saving(node, saving)]
-        promising.sort(key=lambda node: (node.job_rank, -best_savings[node], node.disturbance))
+        estimate_by_node = {candidate: self.estimate_alone(candidate) for candidate in self.candidates}
+        promising = [node for node, estimate in estimate_by_node.items() if estimate.verdict is Verdict.PROMISING]
+        promising.sort(key=lambda node: (node.job_rank, -estimate_by_node[node].saving, node.disturbance))
         # The estimate does not cover splitting a node's pods between existing nodes and a smaller new one.
-        shrinkable = [node for node, saving in best_savings.items() if saving <= 0 and self._might_shrink(node)]
+        shrinkable = [
+            node
+            for node, estimate in estimate_by_node.items()
+            if estimate.verdict is Verdict.NO_CHEAPER_NODE and self._might_shrink(node)
+        ]
         shrinkable.sort(key=lambda node: (self.estimates.utilization(node), node.disturbance))
 
         for candidate in (promising + shrinkable)[:MAX_SINGLE_NODE_TRIES]:
@@ -172,24 +177,12 @@ class ConsolidationSearch:
         """Return whether a cheaper node might do if other nodes took some of the pods. No Job is restarted for that."""
         if len(candidate.pods) <= 1 or candidate.has_job_pods:
             return False
-        if self.estimates.utilization(candidate) > _MAX_UTILIZATION_TO_SHRINK:
-            return False
-        return self._is_enough_saving(candidate, candidate.price - self.estimates.price_lower_bound(candidate))
+        return self.estimates.utilization(candidate) <= _MAX_UTILIZATION_TO_SHRINK
 
-    def best_possible_saving(self, candidate: Candidate) -> float:
-        """Return the most that removing this node could save, if its pods all go to existing nodes or to one new node.
-
-        The result is zero or negative if there is no saving worth trying.
-        """
-        if candidate.claim.name in self.drainable_claims:
-            return candidate.price
-        # The lower bound is much cheaper to compute than the price of a single node.
-        if not self._is_enough_saving(candidate, candidate.price - self.estimates.price_lower_bound(candidate)):
-            return 0.0
-        return candidate.price - self.estimates.single_node_price([candidate])
-
-    def _is_enough_saving(self, candidate: Candidate, saving: float) -> bool:
-        return not self.savings.amount_objection((candidate,), saving)
+    def estimate_alone(self, candidate: Candidate) -> SingleNodeEstimate:
+        """Return whether the node is worth trying by itself, and what its removal could save."""
+        is_drainable = candidate.claim.name in self.drainable_claims
+        return estimate_single_node(candidate, self.estimates, self.savings, fits_on_other_nodes=is_drainable)
 
     def nodes_to_phase_out(self) -> list[Candidate]:
         """Return the nodes that should take no new pods, so that they can be removed once their pods have finished.
