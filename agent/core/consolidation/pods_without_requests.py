@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.scheduling.input_and_result import SchedulingInput
+from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
 from agent.model.kubernetes import Pod
 from agent.model.resources import Resources
 
@@ -16,13 +16,15 @@ ASSUMED_MEMORY_BYTES: Final = 200 * 2**20
 """200 MiB, which kube-scheduler assumes when it scores nodes for a pod without a memory request."""
 
 
-def with_assumed_memory(inputs: SchedulingInput) -> SchedulingInput:
+def with_assumed_memory(inputs: SchedulingInput, *, decided: SchedulingResult | None = None) -> SchedulingInput:
     """Return the scheduler's input in which each pod without a memory request asks for ``ASSUMED_MEMORY_BYTES``.
 
     The placements and launches that this plan has already decided must stay valid, and higher requests could overfill
     their nodes. So the placed pods, the pods on their target nodes, and DaemonSet pods keep their real requests.
+    ``decided`` has those placements and launches, and defaults to ``inputs.decided``.
     """
-    decided = inputs.decided  # what earlier scheduling runs of this plan have placed and launched
+    if decided is None:
+        decided = inputs.decided
     placed_pods = {placement.pod for placement in decided.placements}
     target_nodes = {placement.node for placement in decided.placements}
     # DaemonSets also run on the nodes that are already planned.
