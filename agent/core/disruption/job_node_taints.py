@@ -12,8 +12,8 @@ from agent.core.disruption.methods.emptiness import why_never_consolidated
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption_blockers.blocker import BlockerKind
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.data_rules import blocked_by_data_on_disks
-from agent.core.disruption_blockers.node_rules import blocked_by_annotation
+from agent.core.disruption_blockers.rules.data_rules import blocked_by_data_on_disks
+from agent.core.disruption_blockers.rules.node_rules import blocked_by_annotation
 from agent.core.draining.delay_warnings import may_never_finish
 from agent.core.draining.single_replica_blockers import is_only_replica
 from agent.core.draining.workloads.pod_storage import has_persistent_pvc

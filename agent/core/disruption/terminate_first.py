@@ -23,7 +23,7 @@ from agent.core.disruption.methods.repair import RepairMethod, due_for_repair, t
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import simulate
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.pod_rules import (
+from agent.core.disruption_blockers.rules.pod_rules import (
     blocked_by_gang,
     blocked_by_protected_pod_or_pdb,
     blocked_by_unrepeatable_work,

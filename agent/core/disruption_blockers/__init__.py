@@ -6,7 +6,7 @@ must not be, and why, in words that are shown to the user.
 Start with ``candidates``, which lists the nodes with their pods. Then read ``blocking_rules``, whose table ``RULES``
 has everything that can block a single node.
 
-* The rules: ``node_rules``, ``data_rules``, ``pod_rules`` and ``availability_rules``. ``blocker`` has their result.
+* The rules are in the package ``rules``. ``blocker`` has their result.
 * Ways past a blocker: ``override_deadlines`` and ``switchovers``.
 * Used by the rules: ``unmovable_pods``, ``unused_local_volumes``, ``recently_moved_pods`` and ``repeated_repairs``.
 * Limits across several nodes: ``nodepool_budgets`` and ``running_gangs``.

@@ -21,7 +21,7 @@ from agent.core.disruption.warnings.urgent_blockers import urgent_message
 from agent.core.disruption_blockers.blocker import DisruptionBlocker
 from agent.core.disruption_blockers.blocking_rules import find_data_blocker
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.node_rules import blocked_by_annotation
+from agent.core.disruption_blockers.rules.node_rules import blocked_by_annotation
 from agent.core.state.cluster import ClusterState
 from agent.model.plan import Notice
 from agent.model.reasons import BlockedNode, Reason

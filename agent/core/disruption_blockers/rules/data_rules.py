@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate, all_pods_of
-from agent.core.disruption_blockers.pod_rules import pdb_blocker_of
+from agent.core.disruption_blockers.rules.pod_rules import pdb_blocker_of
 from agent.core.disruption_blockers.unmovable_pods import pinned_pods
 from agent.core.draining import single_replica_overlap
 from agent.core.draining.workloads import longhorn_replicas
