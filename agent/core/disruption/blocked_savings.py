@@ -33,7 +33,7 @@ from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocke
 from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import Candidate, as_candidate
 from agent.core.disruption_blockers.nodepool_budgets import is_always_forbidden
-from agent.core.disruption_blockers.rules.availability_rules import keeps_replicas_apart
+from agent.core.disruption_blockers.rules.target_node_rules import keeps_replicas_apart
 from agent.core.disruption_blockers.unmovable_pods import pinned_host
 from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG, may_never_finish
 from agent.core.draining.hand_over_obstacles import can_run_twice
