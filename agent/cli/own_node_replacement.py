@@ -18,8 +18,8 @@ from agent.core.decide import decide
 from agent.core.disruption.methods.drift import DriftMethod
 from agent.core.disruption.returning_nodes import UNDONE_BY_JOINERY
 from agent.core.disruption_blockers.blocker import BlockerKind
-from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import as_candidate
+from agent.core.disruption_blockers.node_blockers import find_blockers
 from agent.core.forecast.effects_on_workloads import assess_workloads
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import read_disruption_reason

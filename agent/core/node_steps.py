@@ -22,7 +22,7 @@ from agent.core.disruption.deleted_nodeclaims import (
 )
 from agent.core.disruption.returning_nodes import release_if_superseded, return_to_pool
 from agent.core.disruption_blockers.blocker import DisruptionBlocker
-from agent.core.disruption_blockers.blocking_rules import find_data_blocker
+from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.disruption_blockers.rules.node_rules import do_not_repair_blocker
 from agent.core.draining import dead_nodes, fixed_workers
 from agent.core.draining.drain_steps import DrainPlanner

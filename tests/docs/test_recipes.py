@@ -17,8 +17,9 @@ KEEP = (
         "core/disruption_blockers/blocking_rules.py",
         "\nRULES: Final = (\n",
         """
+from agent.core.disruption_blockers.blocker import BlockerKind
 def held_by_pin(cluster, candidate):
-    if names.PINNED in candidate.node.meta.annotations:
+    if "example.com/pinned" in candidate.node.meta.annotations:
         return DisruptionBlocker(f"Node {candidate.node.name}", "it is pinned", kind=BlockerKind.ANNOTATION)
 RULES = (BlockingRule(held_by_pin, Urgency.CONSOLIDATION),
 """,

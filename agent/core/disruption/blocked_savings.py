@@ -30,8 +30,8 @@ from msgspec.structs import replace
 from agent.core.disruption.methods.underutilization import UnderutilizationMethod
 from agent.core.disruption.oversized_job_nodes import affinity_allows_type, types_by_price
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
-from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import Candidate, as_candidate
+from agent.core.disruption_blockers.node_blockers import find_blockers
 from agent.core.disruption_blockers.nodepool_budgets import is_always_forbidden
 from agent.core.disruption_blockers.rules.target_node_rules import keeps_replicas_apart
 from agent.core.disruption_blockers.unmovable_pods import pinned_host

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from agent.core.disruption_blockers.blocker import DisruptionBlocker
-from agent.core.disruption_blockers.blocking_rules import find_data_blocker
+from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.draining.workloads.pod_storage import has_guessed_data, mark_disposable_commands
 from agent.core.scheduling.do_not_disrupt import NODE_PROTECTIONS, find_protecting_annotation
 from agent.core.scheduling.offerings import price_of

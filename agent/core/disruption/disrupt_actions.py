@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from agent.core.consolidation.savings import Replacement
-from agent.core.disruption_blockers.blocking_rules import drain_deadline
 from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.shortened_drains import drain_deadline
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.pod_classification import is_expendable
 from agent.core.scheduling.unrepeatable_work import never_started

@@ -21,8 +21,8 @@ from agent.core.disruption.methods.expiration import ExpirationMethod, expires_s
 from agent.core.disruption.nodes_awaiting_pods import pods_yet_to_move
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption_blockers.blocker import START_DELAYING_KINDS
-from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import as_candidate
+from agent.core.disruption_blockers.node_blockers import find_blockers
 from agent.core.draining.load_balancers.targets import is_load_balancer_target, why_last_target
 from agent.core.draining.out_of_memory_pods import crowded_out_pods_to_plan
 from agent.core.draining.workloads.awaited_replacements import consolidation_paused_until

@@ -20,8 +20,8 @@ from agent.core.disruption.methods.method import DisruptionMethod
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import CAPACITY_SHORTAGE_CODES
 from agent.core.disruption_blockers.blocker import POOL_LEVEL_KINDS, BlockerKind
-from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import Candidate, finishing_reason
+from agent.core.disruption_blockers.node_blockers import find_blockers
 from agent.core.disruption_blockers.override_deadlines import blocker_override_deadline
 from agent.core.disruption_blockers.switchovers import should_try_switchover
 from agent.core.draining.delay_warnings import describe_unfinished_work, may_never_finish

@@ -4,10 +4,11 @@
 must not be, and why, in words that are shown to the user.
 
 Start with ``candidates``, which lists the nodes with their pods. Then read ``blocking_rules``, whose table ``RULES``
-has everything that can block a single node.
+has everything that can block a single node. ``node_blockers`` applies it to a candidate, ``data_blockers`` to the data
+of any node, and ``pod_blockers`` to one pod.
 
 * The rules are in the package ``rules``. ``blocker`` has their result.
-* Ways past a blocker: ``override_deadlines`` and ``switchovers``.
+* Ways past a blocker: ``override_deadlines``, ``shortened_drains`` and ``switchovers``.
 * Used by the rules: ``unmovable_pods``, ``unused_local_volumes``, ``recently_moved_pods`` and ``repeated_repairs``.
 * Limits across several nodes: ``nodepool_budgets`` and ``running_gangs``.
 * ``colocated_replicas`` finds the Services whose replicas all share one node.

@@ -18,9 +18,9 @@ from typing import Final
 
 import msgspec
 
-from agent.core.disruption_blockers.blocking_rules import blocking_causes_of
 from agent.core.disruption_blockers.candidates import as_candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker, allowed_disruptions
+from agent.core.disruption_blockers.pod_blockers import blocking_causes_of
 from agent.core.disruption_blockers.rules.node_rules import blocked_by_annotation
 from agent.core.disruption_blockers.rules.target_node_rules import blocked_by_load_balancer_reach
 from agent.core.draining import hand_over_obstacles

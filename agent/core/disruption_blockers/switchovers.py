@@ -12,6 +12,7 @@ from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction, pods_se
 from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import policy_of
+from agent.model.inputs.stored_state import Backoff
 from agent.model.reasons import ReasonCode
 
 
@@ -23,7 +24,7 @@ def should_try_switchover(
         return False  # Joinery cannot read Longhorn's replicas, and no cordon changes that
     is_node_pod_pdb = blocker.kind is BlockerKind.NODE_POD_PDB
 
-    failed_switchover = backoffs.find_active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name)
+    failed_switchover = failed_switchover_of(cluster, candidate)
     if failed_switchover is not None:
         # Try again only for a node pod, and only if the node has drifted or expired since. A failed attempt for
         # consolidation must not delay an update of the node.
@@ -38,6 +39,11 @@ def should_try_switchover(
     if blocker.kind is not BlockerKind.PDB or policy_of(reason).is_consolidation:
         return False
     return not has_pdb_with_unready_pods(cluster, candidate)
+
+
+def failed_switchover_of(cluster: ClusterState, candidate: Candidate) -> Backoff | None:
+    """Return the back-off after a cordon that did not make the operator lift its PDB, or None if none is active."""
+    return backoffs.find_active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name)
 
 
 def has_pdb_with_unready_pods(cluster: ClusterState, candidate: Candidate) -> bool:

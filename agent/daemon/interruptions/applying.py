@@ -25,7 +25,7 @@ from agent.aws.interruptions import (
     InterruptionNotice,
 )
 from agent.core.disruption.rebalance_recommendations import REBALANCE
-from agent.core.disruption_blockers.blocking_rules import find_data_blocker
+from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState, missing_ownership_tags
 from agent.core.state.node_disruptions import SPOT_NOTICE

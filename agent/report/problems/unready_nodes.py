@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from agent.core.disruption.methods.repair import tripped_circuit_breakers
-from agent.core.disruption_blockers.blocking_rules import find_data_blocker
+from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.disruption_blockers.nodepool_budgets import allowed_disruptions
 from agent.core.draining.fixed_workers import is_drained_fixed_worker
 from agent.core.scheduling.pod_classification import is_expendable

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.core.disruption_blockers import blocking_rules
+from agent.core.disruption_blockers.blocker import BlockerKind
 from agent.core.disruption_blockers.candidates import as_candidate
 from agent.core.scheduling.well_known_pods import LONGHORN_NODE_LABEL
 from agent.core.state.backoffs import BackoffKind
@@ -160,7 +161,9 @@ TABLE = {
     blocking_rules.blocked_by_node_pod: Row(
         cluster(NODE_POD, pdbs=(guard(selector=OF_NODE),)), EVERY_DEADLINE_BUT_SPOT
     ),
-    blocking_rules.blocked_by_missing_node_pod: Row(cluster(pdbs=(guard(selector=OF_NODE),)), EVERY_DEADLINE_BUT_SPOT),
+    blocking_rules.blocked_by_missing_instance_manager: Row(
+        cluster(pdbs=(guard(selector=OF_NODE),)), EVERY_DEADLINE_BUT_SPOT
+    ),
     blocking_rules.blocked_by_tied_replicas: Row(cluster(*(app(name, tolerations=EVERY_TAINT) for name in "ab"))),
     blocking_rules.blocked_by_returning_pods: Row(
         cluster(*(app(name, tolerations=EVERY_TAINT) for name in "ab"), pdbs=(guard(1, selector=APP),)), "closing"
@@ -173,12 +176,12 @@ TABLE = {
     blocking_rules.blocked_by_unready_class: Row(cluster(classes=(node_class(resolving=True),)), "period"),
 }
 MAY_OUTLAST_MAINTENANCE = {
-    blocking_rules.BlockerKind.DATA,
-    blocking_rules.BlockerKind.NODE_POD_PDB,
-    blocking_rules.BlockerKind.NO_CONTROLLER,
-    blocking_rules.BlockerKind.OVERLAP,
-    blocking_rules.BlockerKind.ANNOTATION,
-    blocking_rules.BlockerKind.LOST_TAG,
+    BlockerKind.DATA,
+    BlockerKind.NODE_POD_PDB,
+    BlockerKind.NO_CONTROLLER,
+    BlockerKind.OVERLAP,
+    BlockerKind.ANNOTATION,
+    BlockerKind.LOST_TAG,
 }
 """What a move would lose for good, what the user has forbidden, and a machine that is no longer Joinery's to end."""
 

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from agent.aws.price_table import bundled_price_table
 from agent.core.decide import decide
-from agent.core.disruption_blockers.blocking_rules import find_first_blocker
 from agent.core.disruption_blockers.candidates import as_candidate
+from agent.core.disruption_blockers.node_blockers import find_first_blocker
 from agent.core.draining.load_balancers.targets import why_last_target
 from agent.core.draining.single_replica_blockers import why_not_consolidated
 from agent.core.explanations.nodes import explain_node

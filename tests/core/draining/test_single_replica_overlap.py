@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.disruption_blockers.blocking_rules import find_data_blocker
+from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.scheduling.volume_limits import EBS_DRIVER
 from agent.core.state.cluster import ClusterState
 from agent.model import names

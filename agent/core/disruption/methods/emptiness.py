@@ -17,8 +17,8 @@ from agent.core.disruption.nodes_awaiting_pods import claims_awaiting_pods
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import last_target_blocker
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
-from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.node_blockers import find_blockers
 from agent.core.draining.pod_destinations import CAP_CODES
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState

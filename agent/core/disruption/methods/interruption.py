@@ -13,8 +13,8 @@ from datetime import datetime
 
 from agent.core.disruption.methods.method import DisruptionMethod, ForcefulMethod
 from agent.core.disruption_blockers.blocker import START_DELAYING_KINDS
-from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.node_blockers import find_blockers
 from agent.core.disruption_blockers.override_deadlines import time_to_drain
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import INTERRUPTED

@@ -19,8 +19,8 @@ from agent.core.disruption.node_selection import Selection, select_forceful, sel
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation import RemovalSimulation
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
-from agent.core.disruption_blockers.blocking_rules import find_first_blocker
 from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.node_blockers import find_first_blocker
 from agent.core.disruption_blockers.running_gangs import (
     as_group_blocker,
     blocked_by_gang_backoff,

@@ -19,8 +19,8 @@ from agent.core.disruption.methods.method import DisruptionMethod
 from agent.core.disruption.node_selection import select_voluntary
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
-from agent.core.disruption_blockers.blocking_rules import find_data_blocker
 from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.disruption_blockers.rules.node_rules import blocked_by_failed_replacement
 from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState

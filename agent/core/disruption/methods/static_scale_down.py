@@ -12,8 +12,8 @@ from enum import IntEnum, auto
 from agent.core.disruption.methods.method import DisruptionMethod
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption_blockers.blocker import BlockerKind
-from agent.core.disruption_blockers.blocking_rules import find_first_blocker
 from agent.core.disruption_blockers.candidates import Candidate, as_candidate
+from agent.core.disruption_blockers.node_blockers import find_first_blocker
 from agent.core.disruption_blockers.rules.node_rules import blocked_by_annotation
 from agent.core.disruption_blockers.rules.pod_rules import blocked_by_bare_pod, blocked_by_protected_pod_or_pdb
 from agent.core.scheduling.offerings import price_of

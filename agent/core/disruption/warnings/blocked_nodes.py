@@ -19,8 +19,8 @@ from agent.core.disruption.warnings.overdue_nodes import long_blocked_warning, s
 from agent.core.disruption.warnings.pool_waste import waste_warnings
 from agent.core.disruption.warnings.urgent_blockers import urgent_message
 from agent.core.disruption_blockers.blocker import DisruptionBlocker
-from agent.core.disruption_blockers.blocking_rules import find_data_blocker
 from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.disruption_blockers.rules.node_rules import blocked_by_annotation
 from agent.core.state.cluster import ClusterState
 from agent.model.plan import Notice

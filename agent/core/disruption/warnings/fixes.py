@@ -3,8 +3,8 @@
 from msgspec.structs import replace
 
 from agent.core.disruption_blockers.blocker import BlockerKind
-from agent.core.disruption_blockers.blocking_rules import find_first_blocker
 from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.node_blockers import find_first_blocker
 from agent.core.draining.workloads.downtime_causes import belongs_to_operator, edits_to_unblock_pdb
 from agent.core.draining.workloads.suggested_edits import SuggestedEdit, format_fixes
 from agent.core.scheduling.eviction_rules import find_pdbs_of

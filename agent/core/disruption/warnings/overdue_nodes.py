@@ -18,8 +18,8 @@ from agent.core.disruption.warnings.blocker_endings import (
 )
 from agent.core.disruption.warnings.fixes import describe_with_fix, with_silencing_advice
 from agent.core.disruption_blockers.blocker import BlockerKind
-from agent.core.disruption_blockers.blocking_rules import find_blockers
 from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.node_blockers import find_blockers
 from agent.core.disruption_blockers.switchovers import has_pdb_with_unready_pods
 from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG, blocked_node_warning
 from agent.core.state.cluster import ClusterState

@@ -9,7 +9,7 @@ Messages have no capital letter or period, because reports embed them in sentenc
 from enum import StrEnum
 from typing import Final
 
-from agent.core.disruption_blockers.blocking_rules import find_data_blocker
+from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.draining.eviction_order import CRITICAL_PRIORITY_CLASSES
 from agent.core.draining.fixed_workers import is_drained_fixed_worker
 from agent.core.draining.workloads.lost_data import describe_data_left_behind

@@ -17,8 +17,8 @@ from typing import Final
 import msgspec
 
 from agent.core.decide import decide, prepare_cluster
-from agent.core.disruption_blockers.blocking_rules import find_data_blocker
 from agent.core.disruption_blockers.candidates import as_candidate
+from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.disruption_blockers.rules.target_node_rules import blocked_by_load_balancer_reach
 from agent.core.draining.eviction_order import must_stop_before_termination
 from agent.core.draining.full_node_taints import nodes_tainted_during_moves

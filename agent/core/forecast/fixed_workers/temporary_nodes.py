@@ -17,7 +17,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.disruption_blockers.blocking_rules import find_data_blocker
+from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.scheduling.node_affinity import with_node_requirement
 from agent.core.scheduling.pod_classification import is_reschedulable, name_stem, pods_launched_for
