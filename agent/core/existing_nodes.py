@@ -21,11 +21,11 @@ from agent.core.disruption.oversized_job_nodes import shrink_times
 from agent.core.disruption_blockers.recently_moved_pods import recent_moves
 from agent.core.draining import (
     deleted_pools,
-    single_replica_rollback,
     target_group_membership,
 )
 from agent.core.draining.drain_steps import DrainPlanner
 from agent.core.draining.hand_overs import release_endings
+from agent.core.draining.rollbacks import rollback_notices, rollback_steps
 from agent.core.draining.workloads import local_data_tracking
 from agent.core.draining.workloads.move_records import ready_counts_before_moves
 from agent.core.exception_barrier import ExceptionBarrier
@@ -158,7 +158,7 @@ def _deferred_writes(
     with barrier.guard("canceled hand-overs"):
         actions += release_endings.end_releases(cluster)
     with barrier.guard("pod rollbacks"):
-        actions += single_replica_rollback.actions(cluster, {event.claim.name for event in pod_events})
+        actions += rollback_steps.rollback_actions(cluster, {event.claim.name for event in pod_events})
     with barrier.guard("tests of the pod network"):
         actions += network_test.label_writes(cluster)
     actions += pod_events
@@ -179,7 +179,7 @@ def _cluster_warnings(cluster: ClusterState, barrier: ExceptionBarrier) -> list[
     with barrier.guard("unused data"):
         notices += local_data_tracking.data_warnings(cluster)
     with barrier.guard("pods that were rolled back"):
-        notices += single_replica_rollback.notices(cluster)
+        notices += rollback_notices.notices(cluster)
     with barrier.guard("data on spot"):
         notices += local_data_tracking.data_on_spot_warnings(cluster)
     with barrier.guard("errors in manifests"):

@@ -19,10 +19,11 @@ from agent.core.disruption_blockers.recently_moved_pods import (
     backoffs_for_unused_replacements,
     evicted_requests,
 )
-from agent.core.draining import full_node_taints, single_replica_rollback
+from agent.core.draining import full_node_taints
 from agent.core.draining.load_balancers import exclusion
 from agent.core.draining.memory_leaks import failures_with_leak_advice, leak_records
 from agent.core.draining.out_of_memory_pods import consolidation_backoffs, find_crowded_out_pods
+from agent.core.draining.rollbacks import rollback_steps
 from agent.core.exception_barrier import ExceptionBarrier
 from agent.core.existing_nodes import ExistingResult
 from agent.core.lifecycle import cordons
@@ -148,7 +149,7 @@ def _actions_in_order(
     """Return the actions in this order: cordons, steps of existing nodes, launches, disruptions, statuses."""
     cordon_requests = {**existing.cordon_requests, **disrupted.cordon_requests}
     with barrier.guard("pod rollbacks"):
-        cordon_requests[CordonReason.ROLLBACK] = single_replica_rollback.rollback_cordons(cluster)
+        cordon_requests[CordonReason.ROLLBACK] = rollback_steps.rollback_cordons(cluster)
     actions: list[Action] = []
     with barrier.guard("cordons"):
         actions += cordons.plan_cordon_writes(cluster, cordon_requests)

@@ -27,11 +27,12 @@ from msgspec.structs import replace
 
 from agent import wire
 from agent.core.decide import decide
-from agent.core.draining import single_replica_rollback
 from agent.core.draining.eviction_order import wait_timeout
 from agent.core.draining.failing_replacement_pods import stalled_move_warnings
 from agent.core.draining.fixed_workers import DRAIN_ANNOTATIONS, is_drained_fixed_worker
 from agent.core.draining.hand_overs.release_endings import end_releases
+from agent.core.draining.rollbacks import rollback_notices
+from agent.core.draining.rollbacks.phases import ROLLBACK_ANNOTATIONS
 from agent.core.lifecycle.cordons import CordonRequest, CordonState, build_cordon_write
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import CordonAnnotation, CordonReason, is_cordoned_by_other
@@ -183,9 +184,7 @@ class WorkerReplacement:
 
     def _end_drain(self, node: Node) -> None:
         """Remove the label and the annotations of a drain, but leave the node cordoned."""
-        annotations: dict[str, str | None] = dict.fromkeys(
-            (*DRAIN_ANNOTATIONS, *single_replica_rollback.ROLLBACK_ANNOTATIONS), None
-        )
+        annotations: dict[str, str | None] = dict.fromkeys((*DRAIN_ANNOTATIONS, *ROLLBACK_ANNOTATIONS), None)
         if node.unschedulable and not is_cordoned_by_other(node, None):
             # Keep the cordon marked as Joinery's. The daemon then leaves it alone, and ``undo`` may lift it.
             annotations[names.CORDON_REASON] = CordonAnnotation(CordonReason.REPLACE).text
@@ -292,7 +291,7 @@ def _require_labeled_node(cluster: ClusterState, name: str, node: Node | None) -
     if node is not None and names.REPLACE_LABEL in node.meta.labels:
         return node
     # The daemon removes the label when it rolls back a single replica that cannot start elsewhere.
-    rollback_message = single_replica_rollback.describe_rollback(cluster, node) if node is not None else ""
+    rollback_message = rollback_notices.describe_rollback(cluster, node) if node is not None else ""
     raise DrainHalted(
         rollback_message
         or (

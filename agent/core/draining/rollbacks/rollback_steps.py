@@ -1,0 +1,125 @@
+"""Rolls a single replica back to the node that it was drained from, because its replacement pod cannot start.
+
+``rollback_state`` chooses the pods. A rollback then takes several cycles:
+
+1. The *old node's* drain is canceled, and the drain's cordon ends with it (see ``old_nodes``).
+2. The node on which the pod has failed is cordoned (``rollback_cordons``).
+3. The pod is evicted. If kube-scheduler then tries a third node, steps 2 and 3 repeat there.
+4. The old node stays protected from drains until the user tries again, or until it is empty.
+"""
+
+from collections.abc import Collection, Iterator
+
+from agent.core.draining.rollbacks.old_nodes import as_old_node
+from agent.core.draining.rollbacks.phases import MOVE_UNDONE, Phase, annotated_meta, phase_of
+from agent.core.draining.rollbacks.rollback_state import ReplicaRollback, RollbackState, current_rollbacks
+from agent.core.lifecycle.cordons import UNCHANGED, CordonRequest, CordonState
+from agent.core.state.cluster import ClusterState, nodes_by_name, object_ref
+from agent.core.state.cordon_annotations import CordonReason, cordon_reason_of
+from agent.core.state.failing_pods import has_start_error
+from agent.model import names
+from agent.model.actions import Action, EvictPod
+from agent.model.kubernetes import Node
+from agent.model.names import ClaimName
+from agent.model.reasons import Reason
+from agent.model.times import rfc3339
+from agent.model.user_messages import quote_output
+
+
+def rollback_actions(cluster: ClusterState, changed_claims: Collection[str]) -> Iterator[Action]:
+    """Yield the next action of each rollback, and remove the annotations that earlier ones have left.
+
+    ``changed_claims`` names the NodeClaims whose nodes have gained or lost a pod in this cycle.
+    """
+    state = cluster.once(current_rollbacks)
+    if state.to_begin:
+        yield _cancel_drain(cluster, state.to_begin[0])  # they all have the same old node
+    for rollback in state.begun:
+        failed_node = _node_to_leave(cluster, rollback)
+        if failed_node is not None and failed_node.unschedulable:
+            yield _eviction(cluster, rollback, failed_node)
+    yield from _clean_ups(cluster, changed_claims)
+
+
+def rollback_cordons(cluster: ClusterState) -> dict[str, CordonRequest]:
+    """Return the cordons that keep a pod off the nodes where it has failed, by node name.
+
+    A rollback's cordon is lifted as soon as its node is not in the result.
+    """
+    state = cluster.once(current_rollbacks)
+    if not (state.is_in_progress or state.is_held_by_pause):
+        return {}
+    lifted = _nodes_to_uncordon(state)
+    kept = {name: UNCHANGED for name in _nodes_cordoned_by_rollbacks(cluster) if name not in lifted}
+    return kept | _new_cordons(cluster, state)
+
+
+def _nodes_cordoned_by_rollbacks(cluster: ClusterState) -> Iterator[str]:
+    for node in cluster.snapshot.nodes:
+        if node.unschedulable and cordon_reason_of(node, cluster.claim_of(node.name)) is CordonReason.ROLLBACK:
+            yield node.name
+
+
+def _nodes_to_uncordon(state: RollbackState) -> set[str]:
+    """Return the old node that takes pods back now. It is cordoned if another rollback's pod has failed there."""
+    if state.awaits_recreated_pod:
+        return set()  # that other rollback may only be between two pods, and its next one must not get this node
+    return {rollback.old_node.name for rollback in state.begun}
+
+
+def _new_cordons(cluster: ClusterState, state: RollbackState) -> dict[str, CordonRequest]:
+    requests: dict[str, CordonRequest] = {}
+    for rollback in state.begun:
+        failed_node = _node_to_leave(cluster, rollback)
+        if failed_node is not None and not failed_node.unschedulable:
+            requests[failed_node.name] = CordonRequest(CordonState.CORDONED, _rollback_reason(rollback))
+    return requests
+
+
+def _cancel_drain(cluster: ClusterState, rollback: ReplicaRollback) -> Action:
+    """Return the action that ends the old node's drain, and records why and when."""
+    pod, old_node = rollback
+    cause = f"pod {pod.key} could not start on node {pod.node_name}; the kubelet said {quote_output(pod.waiting)}"
+    reason = Reason(MOVE_UNDONE, f"node {old_node.name} is not removed, because {cause}")
+    annotations = {names.REPLICA_RETURN_REASON: cause, names.REPLICA_RETURNED_AT: rfc3339(cluster.snapshot.now)}
+    return as_old_node(cluster, old_node).cancel_drain(reason, annotations)
+
+
+def _node_to_leave(cluster: ClusterState, rollback: ReplicaRollback) -> Node | None:
+    """Return the node on which the pod has failed, but None until the old node is ready to take the pod back."""
+    pod, old_node = rollback
+    if not has_start_error(pod) or not _is_back_in_service(cluster, old_node):
+        return None
+    return cluster.once(nodes_by_name).get(pod.node_name)
+
+
+def _is_back_in_service(cluster: ClusterState, old_node: Node) -> bool:
+    """Return whether the cancellation of the node's drain has taken effect, so that it accepts pods again."""
+    is_being_deleted = annotated_meta(cluster, old_node).deleted_at is not None
+    return not (is_being_deleted or old_node.unschedulable or old_node.is_disrupted)
+
+
+def _rollback_reason(rollback: ReplicaRollback) -> Reason:
+    pod, old_node = rollback
+    message = (
+        f"pod {pod.key} cannot start on node {pod.node_name}, so Joinery moves it back to its previous node "
+        f"{old_node.name}"
+    )
+    return Reason(MOVE_UNDONE, message)
+
+
+def _eviction(cluster: ClusterState, rollback: ReplicaRollback, failed_node: Node) -> EvictPod:
+    claim = cluster.claim_of(failed_node.name)
+    claim_name = claim.name if claim is not None else ClaimName("")
+    # No PodDisruptionBudget is checked, because none guards a pod in the phase Pending.
+    return EvictPod(_rollback_reason(rollback), object_ref(rollback.pod.meta), failed_node.name, claim_name)
+
+
+def _clean_ups(cluster: ClusterState, changed_claims: Collection[str]) -> Iterator[Action]:
+    """Yield the actions that end step 4."""
+    for node in cluster.snapshot.nodes:
+        if phase_of(cluster, node) is Phase.NOT_BEGUN:
+            continue
+        reason = Reason(MOVE_UNDONE, f"the pods of node {node.name} may be moved again")
+        if (action := as_old_node(cluster, node).clean_up(reason, changed_claims)) is not None:
+            yield action
