@@ -119,7 +119,7 @@ class DisruptionPlanBuilder:
             self.with_pods_of(candidates),
             removed_nodes=removed,
             excluded_nodes=set(excluded_targets) if use_reserved else {*excluded_targets, *self.reserved_nodes},
-            launch=launch and may_launch(self.cluster.snapshot),
+            may_launch=launch and may_launch(self.cluster.snapshot),
         )
         simulation = simulate(self.cluster, inputs, self.scheduled, candidates, reason, apply_limits=apply_limits)
         if inputs.may_launch and not policy_of(reason).is_consolidation:

@@ -155,6 +155,6 @@ def schedule_on_new_node(cluster: ClusterState, pod: Pod) -> SchedulingResult:
     # The size of a new node depends only on the pod and the DaemonSets, so all other pods are left out.
     daemon_pods = tuple(other for other in cluster.bound_pods if other.is_daemonset_pod)
     inputs = build_scheduling_input(replace(cluster, bound_pods=daemon_pods), (pod,))
-    # Existing nodes must not be targets, but must still count against the cluster-wide limits. ``strays`` are
+    # Existing nodes must not be targets, but must still count against the cluster-wide limits. ``stand_in_claims`` are
     # NodeClaims that the scheduler only counts, so all NodeClaims are passed as such.
-    return schedule(replace(inputs, nodes=(), strays=inputs.claims_for_cluster_limits))
+    return schedule(replace(inputs, nodes=(), stand_in_claims=inputs.claims_for_cluster_limits))

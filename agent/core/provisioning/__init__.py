@@ -1,7 +1,8 @@
 """Decides which nodes to launch for the pods that need one.
 
-Start with ``provisioner``, which collects those pods and has ``scheduler_input`` prepare them. It calls
-``all_or_nothing_gangs``, which calls ``pod_priority``, which calls ``scheduler``. The other modules serve these four:
+Start with ``provisioner``, which collects those pods and has ``scheduler_input`` (with ``input_preparation``) prepare
+them. It calls ``all_or_nothing_gangs``, which calls ``pod_priority``, which calls ``scheduler``. The other modules
+serve these four:
 
 * One run of the scheduler: ``scheduling_run`` sets it up, and ``run_result`` builds its result.
 * Capacity that no pending pod asks for: ``headroom``, ``capacity_buffers``, ``static_pools``,

@@ -50,7 +50,7 @@ class SchedulingInput(msgspec.Struct, frozen=True):
     """The pods that remain on their nodes, and use capacity there."""
     nodes: tuple[StateNode, ...] = ()
     """All Nodes and NodeClaims, in pairs where both exist."""
-    strays: tuple[NodeClaim, ...] = ()
+    stand_in_claims: tuple[NodeClaim, ...] = ()
     """Stand-in NodeClaims for Joinery's instances that have lost theirs. They count against limits."""
     decided: SchedulingResult = SchedulingResult()
     """The result of this plan's earlier runs. Its launches count as future nodes, and its pods keep their nodes."""
@@ -111,7 +111,7 @@ class SchedulingInput(msgspec.Struct, frozen=True):
             is_finished_image_test = claim.tested_image and claim.is_true("InstanceTerminating")
             if not is_finished_image_test:
                 claims.append(claim)
-        return (*claims, *self.planned_claims, *self.strays)
+        return (*claims, *self.planned_claims, *self.stand_in_claims)
 
     @property
     def claims_for_pool_limits(self) -> tuple[NodeClaim, ...]:
@@ -129,7 +129,7 @@ class SchedulingInput(msgspec.Struct, frozen=True):
             if _is_removal_decided(state_node) and self.pending_deletions.isdisjoint(state_node.names):
                 continue
             claims.append(claim)
-        return (*claims, *self.planned_claims, *self.strays)
+        return (*claims, *self.planned_claims, *self.stand_in_claims)
 
     @property
     def planned_claims(self) -> tuple[NodeClaim, ...]:

@@ -49,7 +49,7 @@ def test_pods_wait_for_a_new_node_with_a_well_known_startup_taint(taint: Taint, 
 
 
 def test_running_pods_are_not_rescheduled_to_a_node_that_still_has_a_startup_taint() -> None:
-    inputs = build_scheduling_input(ClusterState.of(world(1, CILIUM)), [pod("moving", node="other")], launch=False)
+    inputs = build_scheduling_input(ClusterState.of(world(1, CILIUM)), [pod("moving", node="other")], may_launch=False)
     assert schedule(inputs).placements == ()
 
 
