@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from agent.core.provisioning.node_or_zone_choice import PodPlacer
-from agent.core.provisioning.topology_domains import DomainFinder
+from agent.core.provisioning.topology_domains.finder import DomainFinder
 from agent.core.scheduling.existing_nodes import ExistingNode
 from agent.core.scheduling.hostname_constraints import EMPTY_HOST, HostState
 from agent.core.scheduling.topology import TableEntry, add_to_counts

@@ -23,7 +23,8 @@ from agent.core.provisioning.bin_packing.offering_index import (
 from agent.core.provisioning.limits import AllowedLaunch, LimitTracker
 from agent.core.provisioning.node_or_zone_choice import PodPlacer, PodsForNewNodes
 from agent.core.provisioning.node_templates import group_pools_by_weight, why_unusable
-from agent.core.provisioning.topology_domains import DomainFinder
+from agent.core.provisioning.topology_domains.finder import DomainFinder
+from agent.core.provisioning.topology_domains.spread_filters import FutureNodes
 from agent.core.scheduling.daemonsets import build_daemonset_pods
 from agent.core.scheduling.equivalent_pods import PodGroup, group_equivalent_pods
 from agent.core.scheduling.existing_nodes import ExistingNode, existing_nodes
@@ -133,8 +134,9 @@ def start_scheduling(
     topology_pods = _register_running_pods(running_pods, {node.name: node for node in nodes}, selectors)
     daemon_rules = tuple(_host_rule(pod, _register_anti_affinity(pod, selectors), selectors) for pod in daemons)
     # The topology gets all nodes, unlike the placer: the pods of a node that accepts no more still count.
-    all_domains = _domain_finder(inputs, offering_indexes, daemon_rules)
-    topology = Topology.of(selectors, (group.rules for group in groups), all_domains, nodes, topology_pods)
+    topology = Topology.of(
+        selectors, (group.rules for group in groups), FutureNodes(offering_indexes), nodes, topology_pods
+    )
     placer = placer_class(
         groups=groups,
         topology=topology,

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from agent.core.provisioning.node_or_zone_choice import PodPlacer
-from agent.core.provisioning.topology_domains import DomainFinder
+from agent.core.provisioning.topology_domains.finder import DomainFinder
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.selectors import SelectorRegistry
 from agent.core.scheduling.topology import DomainCounts, NodeDomains, Topology, TopologyRules
