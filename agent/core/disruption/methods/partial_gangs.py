@@ -2,7 +2,7 @@
 
 A gang is a group of pods that can only start together (a PodGroup). If EC2 delivers only some of its nodes, those cost
 money and run nothing. That can happen to a pending gang (``provisioning.all_or_nothing_gangs``) and to the replacements
-for a running one (``replacement_queue``). Both modules then start a back-off for the gang, and this method removes the
+for a running one (``replacements``). Both modules then start a back-off for the gang, and this method removes the
 nodes of gangs in back-off. The nodes have never run a pod, so disruption budgets and consolidateAfter do not apply.
 """
 
