@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from agent.core.disruption.disrupt import DisruptionPlan
-from agent.core.disruption.simulation import CAPACITY_SHORTAGE_CODES
+from agent.core.disruption.simulation.stuck_nodes import CAPACITY_SHORTAGE_CODES
 from agent.core.memory_usage.effective_requests import with_less_used_memory
 from agent.core.provisioning.provisioner import ProvisioningResult
 from agent.core.state.cluster import ClusterState

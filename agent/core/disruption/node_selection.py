@@ -14,7 +14,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
-from agent.core.disruption.simulation import RemovalSimulation
+from agent.core.disruption.simulation.removal import RemovalSimulation
+from agent.core.disruption.simulation.stuck_nodes import Outlook
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.running_gangs import extend_blockers_to_gangs
@@ -88,7 +89,7 @@ def _screen_without_limits(
     capacity is in both results, because it may be replaceable in a smaller set.
     """
     stuck = plan.simulate(nodes, reason, apply_limits=False).stuck
-    viable = [c for c in nodes if c.claim.name not in stuck or stuck[c.claim.name].may_be_temporary]
+    viable = [c for c in nodes if c.claim.name not in stuck or stuck[c.claim.name].outlook is Outlook.TEMPORARY]
     return viable, {name: obstacle.blocker for name, obstacle in stuck.items()}
 
 
@@ -163,7 +164,9 @@ def _drop_waiting_nodes(
         simulation = simulate(nodes)
         # If no new node would ever help, waiting is pointless, so the node is disrupted anyway.
         new_blockers = {
-            name: obstacle.blocker for name, obstacle in simulation.stuck.items() if not obstacle.is_permanent
+            name: obstacle.blocker
+            for name, obstacle in simulation.stuck.items()
+            if obstacle.outlook is not Outlook.PERMANENT
         }
         if not new_blockers:
             return Selection(nodes, simulation, all_blockers)

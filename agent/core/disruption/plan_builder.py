@@ -18,7 +18,7 @@ from agent.core.consolidation.savings import Replacement
 from agent.core.disruption.disrupt_actions import DisruptActionFactory, with_shared_replacements
 from agent.core.disruption.findings import Findings
 from agent.core.disruption.nodes_awaiting_pods import find_reserved_nodes
-from agent.core.disruption.simulation import RemovalSimulation, simulate
+from agent.core.disruption.simulation.removal import RemovalSimulation, simulate
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
 from agent.core.disruption_blockers.running_gangs import blockers_for_pending_gangs, group_by_shared_gangs

@@ -21,7 +21,7 @@ import msgspec
 from agent.core.disruption.methods.method import DisruptionMethod
 from agent.core.disruption.methods.repair import RepairMethod, due_for_repair, tripped_breakers_if_repair_due
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
-from agent.core.disruption.simulation import simulate
+from agent.core.disruption.simulation.removal import simulate
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.rules.pod_rules import (
     blocked_by_gang,

@@ -18,7 +18,7 @@ from agent.core.disruption.job_node_taints import nodes_to_reserve_for_jobs
 from agent.core.disruption.methods.drift import DriftMethod
 from agent.core.disruption.methods.method import DisruptionMethod
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
-from agent.core.disruption.simulation import CAPACITY_SHORTAGE_CODES
+from agent.core.disruption.simulation.stuck_nodes import CAPACITY_SHORTAGE_CODES
 from agent.core.disruption_blockers.blocker import POOL_LEVEL_KINDS, BlockerKind
 from agent.core.disruption_blockers.candidates import Candidate, finishing_reason
 from agent.core.disruption_blockers.node_blockers import find_blockers

@@ -15,7 +15,7 @@ from typing import Final
 from agent.core.disruption.methods.method import DisruptionMethod
 from agent.core.disruption.nodes_awaiting_pods import claims_awaiting_pods
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
-from agent.core.disruption.simulation import last_target_blocker
+from agent.core.disruption.simulation.endless_drains import last_target_blocker
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.node_blockers import find_blockers

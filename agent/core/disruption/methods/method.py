@@ -17,7 +17,8 @@ from typing import Final, NamedTuple, final
 
 from agent.core.disruption.node_selection import Selection, select_forceful, select_voluntary
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
-from agent.core.disruption.simulation import RemovalSimulation
+from agent.core.disruption.simulation.removal import RemovalSimulation
+from agent.core.disruption.simulation.stuck_nodes import Outlook
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.node_blockers import find_first_blocker
@@ -223,7 +224,7 @@ class ForcefulMethod(DisruptionMethod):
 
         # The message is stored on the NodeClaim, so it names only permanent obstacles. The drain reports the others.
         for name, obstacle in simulation.stuck.items():
-            if obstacle.is_permanent:
+            if obstacle.outlook is Outlook.PERMANENT:
                 messages[name] = f"{messages[name]}; {obstacle.blocker.message}"
         plan.disrupt(chosen, self.reason, messages, simulation, immediately=self.drains_immediately)
 

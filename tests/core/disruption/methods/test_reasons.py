@@ -7,7 +7,7 @@ from agent.core.consolidation.savings import Replacement
 from agent.core.decide import decide
 from agent.core.disruption.methods.run_in_order import METHODS
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
-from agent.core.disruption.simulation import RemovalSimulation
+from agent.core.disruption.simulation.removal import RemovalSimulation
 from agent.core.disruption_blockers.candidates import find_candidates
 from agent.core.explanations.nodes import explain_node
 from agent.core.scheduling.input_and_result import SchedulingResult
