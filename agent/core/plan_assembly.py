@@ -14,7 +14,7 @@ from agent.core import state_in_configmap
 from agent.core.disruption import colocation_notes, replica_separation
 from agent.core.disruption.blocked_savings import waste_by_pool
 from agent.core.disruption.disrupt import DisruptionPlan
-from agent.core.disruption_blockers.recently_moved_pods import (
+from agent.core.disruption_blockers.failed_moves import (
     backoffs_for_failed_moves,
     backoffs_for_unused_replacements,
     evicted_requests,

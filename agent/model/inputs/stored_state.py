@@ -7,8 +7,8 @@ is stored by position. ``core.state_in_configmap`` decides when to write, and ``
 * A *move* is the eviction of a controller's pods by a drain, and their replacement on other nodes.
 """
 
-from datetime import datetime
-from typing import NamedTuple
+from datetime import MAXYEAR, UTC, datetime
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -51,11 +51,19 @@ class Backoff(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """
 
 
+ONGOING: Final = datetime(MAXYEAR - 1, 1, 1, tzinfo=UTC)
+"""The end of a ``MovePeriod`` while the controller still has pods to evict. This value is a stored format."""
+
+
 class MovePeriod(NamedTuple):
     """The period in which the pods that a controller creates are replacements for evicted ones."""
 
     start: datetime
     end: datetime
+
+    @property
+    def is_ongoing(self) -> bool:
+        return self.end == ONGOING
 
 
 class ReplicasBeforeDrain(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -15,12 +15,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.disruption_blockers.recently_moved_pods import ONGOING
 from agent.core.forecast.history_replay.replayed_node import MOVED_SUFFIX
 from agent.core.state.backoffs import Backoffs
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
-from agent.model.inputs.stored_state import MovePeriod, StateConfigMap, StoredState
+from agent.model.inputs.stored_state import ONGOING, MovePeriod, StateConfigMap, StoredState
 from agent.model.kubernetes import Meta, Pod, Service, Workload
 from agent.model.scheduling_constraints import Requirement
 
