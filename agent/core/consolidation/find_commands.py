@@ -32,8 +32,8 @@ from agent.core.consolidation.replacement_planner import (
 from agent.core.consolidation.savings import ConsolidationCommand, SavingsPolicy, total_price
 from agent.core.consolidation.single_node_verdicts import SingleNodeEstimate, Verdict, estimate_single_node
 from agent.core.consolidation.underutilized_nodes import NodeSetSearch
+from agent.core.disruption_blockers.budget_tracker import BudgetTracker
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
 from agent.core.provisioning.scheduling_run import start_scheduling
 from agent.core.scheduling.existing_nodes import ExistingNode
 from agent.core.scheduling.input_and_result import SchedulingInput

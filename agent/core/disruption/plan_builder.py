@@ -19,8 +19,8 @@ from agent.core.disruption.disrupt_actions import DisruptActionFactory, with_sha
 from agent.core.disruption.findings import Findings
 from agent.core.disruption.nodes_awaiting_pods import find_reserved_nodes
 from agent.core.disruption.simulation.removal import RemovalSimulation, simulate
+from agent.core.disruption_blockers.budget_tracker import BudgetTracker
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
 from agent.core.disruption_blockers.running_gangs import blockers_for_pending_gangs, group_by_shared_gangs
 from agent.core.draining.workloads.awaited_replacements import consolidation_paused_until
 from agent.core.provisioning.provisioner import may_launch

@@ -11,7 +11,7 @@ of any node, and ``pod_blockers`` to one pod.
 * Ways past a blocker: ``override_deadlines``, ``shortened_drains`` and ``switchovers``.
 * Used by the rules: ``unmovable_pods``, ``unused_local_volumes``, ``recently_moved_pods``, ``failed_moves`` and
   ``repeated_repairs``.
-* Limits across several nodes: ``nodepool_budgets`` and ``running_gangs``.
+* Limits across several nodes: ``running_gangs``, and ``budget_tracker`` with ``nodepool_budgets`` and ``budget_usage``.
 * ``colocated_replicas`` finds the Services whose replicas all share one node.
 * ``pdb_status`` computes the status of a PodDisruptionBudget when no cluster provides it.
 """

@@ -18,8 +18,9 @@ from typing import Final
 
 import msgspec
 
+from agent.core.disruption_blockers.budget_tracker import allowance_before_plan
 from agent.core.disruption_blockers.candidates import as_candidate
-from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker, allowed_disruptions
+from agent.core.disruption_blockers.nodepool_budgets import allowed_disruptions
 from agent.core.disruption_blockers.pod_blockers import blocking_causes_of
 from agent.core.disruption_blockers.rules.node_rules import blocked_by_annotation
 from agent.core.disruption_blockers.rules.target_node_rules import blocked_by_load_balancer_reach
@@ -267,8 +268,7 @@ def _node_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
 def _budget_blocker(cluster: ClusterState, pool: NodePool, node: Node) -> str:
     """Return a message if a disruption budget of the pool forbids a move off this node now, else ""."""
     if cluster.claim_of(node.name) is not None:
-        # This shared tracker does not count the disruptions that the current plan adds.
-        allowed_count, message = cluster.once(BudgetTracker).allowed(pool, _DISRUPTION_REASON)
+        allowed_count, message = allowance_before_plan(cluster, pool, _DISRUPTION_REASON)
     else:
         # A fixed worker is not one of the pool's nodes, so only a budget of zero stops its pods from moving. With
         # ``total=1``, any other percentage rounds up to one node.

@@ -23,8 +23,9 @@ from msgspec.structs import replace
 from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.aws.price_table import PriceTable
 from agent.core.disruption_blockers.blocker import BlockerKind
+from agent.core.disruption_blockers.budget_tracker import BudgetTracker
 from agent.core.disruption_blockers.candidates import finishing_reason
-from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED, BudgetTracker, next_budget_change
+from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED, next_budget_change
 from agent.core.draining.hand_overs.released_pods import is_released
 from agent.core.explanations.instances_without_pods import describe_test_node
 from agent.core.lifecycle.startup_durations import FIRST_POD, measure_startup

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from agent import wire
 from agent.core.decide import decide
-from agent.core.disruption_blockers.nodepool_budgets import BudgetTracker
+from agent.core.disruption_blockers.budget_tracker import BudgetTracker
 from agent.core.draining.database_standbys import databases_at_risk
 from agent.core.state.cluster import ClusterState
 from agent.model import names
