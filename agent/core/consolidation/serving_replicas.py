@@ -6,7 +6,7 @@ A *serving* pod is a ready replica behind a Service, and a *serving worker* is a
 from collections.abc import Iterable, Mapping, Sequence
 
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.colocated_replicas import first_serving_workers, only_worker_record_name
+from agent.core.disruption_blockers.serving_workers import first_serving_workers, only_worker_record_name
 from agent.core.draining.single_replica_blockers import is_serving
 from agent.core.draining.workloads.workload_replicas import replicas_of, workload_of
 from agent.core.scheduling.node_fit import free_capacity_of, node_allows_pod

@@ -13,8 +13,19 @@ from typing import Final
 import msgspec
 
 from agent.core.disruption.replica_separation import describe_backoff, describe_colocation
-from agent.core.disruption_blockers import colocated_replicas as colocation
-from agent.core.disruption_blockers.colocated_replicas import ColocatedReplicas
+from agent.core.disruption_blockers.colocated_replicas import (
+    ColocatedReplicas,
+    colocated_replicas,
+    pods_sharing_one_node,
+)
+from agent.core.disruption_blockers.separation_blockers import (
+    ONE_WORKER,
+    fixed_worker_directory,
+    is_downtime_allowed,
+    separation_blocker,
+    workload_blocker,
+)
+from agent.core.disruption_blockers.serving_workers import has_two_serving_workers, is_ready_and_not_disrupted
 from agent.core.disruption_blockers.unmovable_pods import pinned_host
 from agent.core.draining.single_replica_blockers import services_with_users
 from agent.core.draining.workloads.pod_storage import has_data_to_lose
@@ -37,7 +48,7 @@ def status_notes(cluster: ClusterState) -> tuple[ColocationNote, ...]:
     """Return the notes for `joinery status`: one for each affected workload that Joinery is not about to separate."""
 
     def why_not_separated(replicas: ColocatedReplicas) -> str:
-        return colocation.separation_blocker(cluster, replicas) or describe_backoff(cluster, replicas)
+        return separation_blocker(cluster, replicas) or describe_backoff(cluster, replicas)
 
     return tuple(_build_notes(cluster, why_not_separated))
 
@@ -49,10 +60,10 @@ def workload_notes(cluster: ClusterState, *, has_all_namespaces: bool) -> list[s
     """
 
     def why_not_separated(replicas: ColocatedReplicas) -> str:
-        blocker = colocation.workload_blocker(cluster, replicas)
+        blocker = workload_blocker(cluster, replicas)
         # Counting the workers that run pods behind Services needs the pods of all namespaces.
-        if not blocker and has_all_namespaces and not colocation.has_two_serving_workers(cluster):
-            return colocation.ONE_WORKER
+        if not blocker and has_all_namespaces and not has_two_serving_workers(cluster):
+            return ONE_WORKER
         return blocker
 
     return [note.message for note in _build_notes(cluster, why_not_separated)]
@@ -62,11 +73,11 @@ def _build_notes(
     cluster: ClusterState, why_not_separated: Callable[[ColocatedReplicas], str]
 ) -> Iterator[ColocationNote]:
     """Yield a note for each affected workload for which ``why_not_separated`` returns a message other than ""."""
-    pods_by_owner = cluster.once(colocation.pods_sharing_one_node)
+    pods_by_owner = cluster.once(pods_sharing_one_node)
     # The pods of Jobs often share a node, and must not use up ``_MAX_WORKLOADS``.
     long_running_uids = [uid for uid, pods in pods_by_owner.items() if pods[0].restart_policy == "Always"]
     for owner_uid in sorted(long_running_uids)[:_MAX_WORKLOADS]:
-        replicas = colocation.colocated_replicas(cluster, owner_uid)
+        replicas = colocated_replicas(cluster, owner_uid)
         if replicas is None or not _is_worth_a_note(cluster, replicas):
             continue
         service = _common_service(cluster, replicas)
@@ -84,9 +95,9 @@ def _is_worth_a_note(cluster: ClusterState, replicas: ColocatedReplicas) -> bool
         return False  # kubeadm starts CoreDNS there before any worker has joined
     # A rollout or an autoscaler may still separate new replicas. If the node is being removed, they move anyway.
     has_settled = replicas.settled_at <= cluster.snapshot.now
-    if not has_settled or not colocation.is_ready_and_not_disrupted(cluster, node):
+    if not has_settled or not is_ready_and_not_disrupted(cluster, node):
         return False
-    return not colocation.is_downtime_allowed(cluster, replicas)
+    return not is_downtime_allowed(cluster, replicas)
 
 
 def _common_service(cluster: ClusterState, replicas: ColocatedReplicas) -> Service | None:
@@ -106,7 +117,7 @@ def _build_note(cluster: ClusterState, replicas: ColocatedReplicas, service: Ser
     ]
     # A spread constraint would leave a replica Pending, or take it away from its data.
     is_tied = any(_is_tied_to_node(cluster, pod) for pod in replicas.pods)
-    if not is_tied and not colocation.fixed_worker_directory(cluster, replicas):
+    if not is_tied and not fixed_worker_directory(cluster, replicas):
         parts.append(_spread_advice(cluster, replicas, service))
     return ColocationNote(service_name, title, "; ".join(parts))
 

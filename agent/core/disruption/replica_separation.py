@@ -33,11 +33,13 @@ from agent.core.disruption import second_nodes
 from agent.core.disruption_blockers.colocated_replicas import (
     ColocatedReplicas,
     colocated_replicas,
+    pods_sharing_one_node,
+)
+from agent.core.disruption_blockers.separation_blockers import separation_blocker
+from agent.core.disruption_blockers.serving_workers import (
     former_only_worker,
     has_two_serving_workers,
     only_worker_record_name,
-    pods_sharing_one_node,
-    separation_blocker,
 )
 from agent.core.draining.hand_overs import release_actions, released_pods, separation_waits
 from agent.core.draining.pod_destinations import PodPlacements

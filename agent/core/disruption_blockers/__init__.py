@@ -12,6 +12,7 @@ of any node, and ``pod_blockers`` to one pod.
 * Used by the rules: ``unmovable_pods``, ``unused_local_volumes``, ``recently_moved_pods``, ``failed_moves`` and
   ``repeated_repairs``.
 * Limits across several nodes: ``running_gangs``, and ``budget_tracker`` with ``nodepool_budgets`` and ``budget_usage``.
-* ``colocated_replicas`` finds the Services whose replicas all share one node.
+* ``colocated_replicas`` finds the Services whose replicas all share one node. ``separation_blockers`` says what keeps
+  them there, with the help of ``serving_workers``.
 * ``pdb_status`` computes the status of a PodDisruptionBudget when no cluster provides it.
 """

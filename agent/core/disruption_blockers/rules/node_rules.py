@@ -33,9 +33,12 @@ def blocked_by_lost_tag(cluster: ClusterState, candidate: Candidate) -> Disrupti
 
 
 def blocked_by_annotation(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
-    """Block a node that has an annotation such as do-not-disrupt, on the Node or on its NodeClaim."""
-    node = candidate.node
-    claim = candidate.claim
+    """Block a node that the user has protected with an annotation."""
+    return annotation_blocker(cluster, candidate.claim, candidate.node)
+
+
+def annotation_blocker(cluster: ClusterState, claim: NodeClaim, node: Node) -> DisruptionBlocker | None:
+    """Return a blocker if the Node or its NodeClaim has an annotation such as do-not-disrupt, else None."""
     node_annotation = find_protecting_annotation(node.meta, NODE_PROTECTIONS)
     annotation = node_annotation or find_protecting_annotation(claim.meta, NODE_PROTECTIONS)
     if annotation is not None:

@@ -13,8 +13,13 @@ from collections.abc import Collection, Iterator
 from msgspec.structs import replace
 
 from agent.core.disruption import second_nodes
-from agent.core.disruption_blockers import colocated_replicas as colocation
-from agent.core.disruption_blockers.colocated_replicas import ColocatedReplicas
+from agent.core.disruption_blockers.colocated_replicas import (
+    ColocatedReplicas,
+    colocated_replicas,
+    pods_sharing_one_node,
+)
+from agent.core.disruption_blockers.separation_blockers import is_downtime_allowed, workload_blocker
+from agent.core.disruption_blockers.serving_workers import has_two_serving_workers
 from agent.core.forecast.cluster_after_plan import predict_launched_node
 from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast
 from agent.core.scheduling.node_fit import free_capacity_of, node_allows_pod
@@ -32,12 +37,12 @@ def launches_for_replicas(
 
     Only replicas that share a node today count. ``memory_and_spread_check`` makes sure that the others remain apart.
     """
-    owner_uids = sorted(cluster.once(colocation.pods_sharing_one_node))
+    owner_uids = sorted(cluster.once(pods_sharing_one_node))
     # The daemon separates replicas only with the setting handOver, and only if two workers run pods behind Services.
     if not owner_uids or not cluster.snapshot.settings.hand_over:
         return ()
     future = _cluster_after_removal(cluster, removed_nodes, forecast)
-    if not colocation.has_two_serving_workers(future):
+    if not has_two_serving_workers(future):
         return ()
 
     free_capacity: dict[str, Resources] = {node.name: free_capacity_of(future, node) for node in future.snapshot.nodes}
@@ -73,10 +78,10 @@ def _separable_replicas(cluster: ClusterState, owner_uids: list[str]) -> Iterato
     A pause or a disruption budget only delays the separation, so they are not checked.
     """
     for owner_uid in owner_uids:
-        replicas = colocation.colocated_replicas(cluster, owner_uid)
+        replicas = colocated_replicas(cluster, owner_uid)
         if replicas is None or cluster.is_control_plane(replicas.node):
             continue
-        if not colocation.is_downtime_allowed(cluster, replicas) and not colocation.workload_blocker(cluster, replicas):
+        if not is_downtime_allowed(cluster, replicas) and not workload_blocker(cluster, replicas):
             yield replicas
 
 
