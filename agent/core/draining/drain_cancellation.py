@@ -6,7 +6,7 @@
 
 from agent.core.draining import (
     eviction_order,
-    single_replica_blockers,
+    single_replica_advice,
 )
 from agent.core.draining.drain_steps import drain_of, only_replica_blocker
 from agent.core.draining.eviction_order import Drain
@@ -53,7 +53,7 @@ def why_cancel_drain(cluster: ClusterState, claim: NodeClaim) -> str:
     for pod in drain.pods_to_move:
         expects_another_replica = workload_replicas.replicas_of(cluster, pod.owner_uid).lacks_replacement
         if not expects_another_replica and only_replica_blocker(cluster, drain, pod):
-            return single_replica_blockers.describe_only_replica(cluster, pod)
+            return single_replica_advice.describe_only_replica(cluster, pod)
     return ""
 
 

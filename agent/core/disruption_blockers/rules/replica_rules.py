@@ -15,7 +15,7 @@ for its replacement node.
 from agent.core.disruption_blockers.blocker import ALSO_BLOCKED_BY, BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.rules.tied_replica_rules import blocked_by_returning_pods, blocked_by_tied_replicas
-from agent.core.draining import single_replica_blockers
+from agent.core.draining import single_replica_advice, single_replica_blockers
 from agent.core.draining.hand_overs import released_pods, separation_waits
 from agent.core.draining.workloads.awaited_replacements import find_unready_replacement
 from agent.core.draining.workloads.downtime_causes import DowntimeCause
@@ -40,7 +40,7 @@ def blocked_by_only_replica(cluster: ClusterState, candidate: Candidate) -> Disr
     pod = blocking_pods[0]
     advice = _advice_for_only_replicas(cluster, candidate, blocking_pods)
     price = f"; the node costs ${candidate.price / 1e9:.4f}/h" if candidate.price else ""  # from billionths
-    message = f"{single_replica_blockers.describe_only_replica(cluster, pod)}{price}; {advice}"
+    message = f"{single_replica_advice.describe_only_replica(cluster, pod)}{price}; {advice}"
     return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.ONLY_REPLICA, cause=causes[0])
 
 
@@ -49,7 +49,7 @@ def _advice_for_only_replicas(cluster: ClusterState, candidate: Candidate, block
     other_blocker = blocked_by_tied_replicas(cluster, candidate) or blocked_by_returning_pods(cluster, candidate)
     if other_blocker is not None:
         return f"{ALSO_BLOCKED_BY}: {other_blocker.message}"
-    return single_replica_blockers.how_to_free_node(cluster, blocking_pods)
+    return single_replica_advice.how_to_free_node(cluster, blocking_pods)
 
 
 def blocked_by_replica_shortage(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
