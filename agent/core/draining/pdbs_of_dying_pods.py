@@ -90,7 +90,9 @@ def _exceeded_pdb(
     if violation is None:
         return None
     pdb, _ = violation
-    return pdb if pdb.key in dying_by_pdb else None  # an affected pod may have a second PDB
+    # Only an affected pod's second PDB can be without dying pods, and it then hides any further violation. But a drain
+    # normally waits for a pod with two PDBs, so that its node does not get here.
+    return pdb if pdb.key in dying_by_pdb else None
 
 
 def _blocker(pdb: PodDisruptionBudget, dying_pod: Pod) -> DrainBlocker:

@@ -134,7 +134,7 @@ def _longhorn_blocker(cluster: ClusterState, drain: Drain, pods_to_evict: Sequen
 
     message = longhorn_replicas.describe_last_replica(cluster, node.name)
     if not message:
-        # No volume is at risk, so ``may_have_last_replica`` was true only because the node has a PDB.
+        # ``may_have_last_replica`` needs a volume at risk or a PDB. Such a volume has a message, so there is a PDB.
         pdb = longhorn_replicas.instance_manager_pdbs(cluster, node.name)[0]
         message = (
             f"Longhorn has not deleted its PodDisruptionBudget {pdb.key}; "

@@ -57,8 +57,9 @@ def _nodes_that_can_drain_together(
 
     nodes: set[NodeName] = set()
     for drain in candidates:
-        must_proceed = drain.disruption.may_leave_pods_pending or _frees_cap(cluster, drain, draining_nodes)
-        if must_proceed and not find_violated_pdb(cluster, stranded_pods(drain), stranded_by_pdb):
+        is_ordered_by_user = drain.disruption.may_leave_pods_pending
+        is_exception = is_ordered_by_user or _frees_cap(cluster, drain, draining_nodes)
+        if is_exception and not find_violated_pdb(cluster, stranded_pods(drain), stranded_by_pdb):
             nodes.add(drain.node.name)
     return nodes
 
@@ -68,8 +69,9 @@ def _node_to_free_cap_first(
 ) -> NodeName | None:
     """Return one node to remove first when the draining nodes fill a cap together, or None.
 
-    That happens when the user has ordered the removal of several nodes, or has renamed their NodePool. Removing one
-    allows a launch, while the replicas on the other draining nodes keep serving.
+    That happens when the user has ordered the removal of several nodes, or has deleted their NodePool, as in
+    renaming it. Removing one allows a launch, while the replicas on the other draining nodes keep serving. Unlike in
+    the first attempt, the user's order is not enough: the node must also free the cap.
     """
     # Unlike in the first attempt, replicas on other draining nodes count, unless those nodes may be gone soon.
     nodes_that_cannot_wait = {
@@ -77,8 +79,8 @@ def _node_to_free_cap_first(
     }
     for drain in candidates:
         is_unwanted = drain.disruption.may_leave_pods_pending or drain.disruption.waits_after_pool_deletion
-        must_proceed = is_unwanted and _frees_cap(cluster, drain, nodes_that_cannot_wait)
-        if must_proceed and not find_violated_pdb(cluster, stranded_pods(drain)):
+        may_go_first = is_unwanted and _frees_cap(cluster, drain, nodes_that_cannot_wait)
+        if may_go_first and not find_violated_pdb(cluster, stranded_pods(drain)):
             return drain.node.name
     return None
 

@@ -24,7 +24,7 @@ from agent.model.kubernetes import Pod
 from agent.model.user_messages import shell_quote
 from agent.model.volumes import PersistentVolume
 
-TERMINATED_WITHIN: Final = timedelta(minutes=2)
+GRACE_AFTER_DEADLINE: Final = timedelta(minutes=2)
 """How long after its deadline an instance that EC2 reclaims may still run its pods."""
 
 
@@ -57,12 +57,12 @@ def pods_left_to_ec2(cluster: ClusterState, drain: Drain) -> list[Pod]:
     """Return the pods that the drain leaves running until EC2 terminates their instance.
 
     A pod whose eviction is unsafe normally blocks its node's disruption. But nothing can block an EC2 interruption, so
-    the drain skips the pod. If the instance outlives its deadline by ``TERMINATED_WITHIN``, the drain takes over again.
+    the drain skips the pod. If the instance outlives the ``GRACE_AFTER_DEADLINE``, the drain takes over again.
     """
     disruption = drain.disruption
     if disruption.claim is None or disruption.claim.interruption is None or disruption.skips_graceful_drain:
         return []
-    if disruption.deadline is None or cluster.snapshot.now >= disruption.deadline + TERMINATED_WITHIN:
+    if disruption.deadline is None or cluster.snapshot.now >= disruption.deadline + GRACE_AFTER_DEADLINE:
         return []
     return [pod for pod in drain.pods_to_wait_for if why_eviction_is_unsafe(cluster, pod)]
 

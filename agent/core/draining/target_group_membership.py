@@ -102,7 +102,7 @@ def _member_of(cluster: ClusterState, claim: NodeClaim) -> _Member | None:
 
 def _change_for(cluster: ClusterState, member: _Member, groups: Mapping[str, TargetGroup]) -> _Change:
     if member.is_terminating:
-        # A drain does not take a group's last target out. Now it must go, or it gets requests until it is unhealthy.
+        # A group's last target is still registered. If left in, it gets requests until its health checks fail.
         return _Change(_Direction.LEAVE, list(member.recorded_arns))
     if is_excluded(member.node):
         return _change_when_excluded(member, groups)
