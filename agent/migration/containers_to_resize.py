@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from agent.core.draining.workloads.workload_replicas import topmost_owner
-from agent.core.forecast.fixed_workers.declared_needs import FirstContainer
+from agent.core.forecast.fixed_workers.declared_needs.memory_requests import FirstContainer
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError

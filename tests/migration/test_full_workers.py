@@ -16,7 +16,7 @@ from agent.cli.commands.install import crd_manifests
 from agent.cli.fixed_workers.full_node_taint_status import wait_for_full_node_taints, with_taint_status
 from agent.cli.fixed_workers.instances_and_usage import has_metrics
 from agent.cli.planning.without_daemon import read_cluster
-from agent.core.forecast.fixed_workers.declared_needs import with_declared_needs
+from agent.core.forecast.fixed_workers.declared_needs.all_needs import with_declared_needs
 from agent.core.forecast.fixed_workers.edited_cluster import EditedCluster
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage

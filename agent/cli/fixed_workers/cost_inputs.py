@@ -24,7 +24,7 @@ from agent.cli.fixed_workers.full_node_taint_status import with_taint_status
 from agent.cli.fixed_workers.imported_pools_preview import ImportPreview
 from agent.cli.fixed_workers.instances_and_usage import list_idle_workloads, measure_cluster_usage
 from agent.cli.planning.input_and_result import show_notes
-from agent.core.forecast.fixed_workers.declared_needs import FirstContainer
+from agent.core.forecast.fixed_workers.declared_needs.memory_requests import FirstContainer
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.core.forecast.fixed_workers.full_node_taint_check import why_untainted
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage

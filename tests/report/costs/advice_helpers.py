@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agent.aws.price_table import bundled_price_table
 from agent.core.decide import decide
 from agent.core.draining.workloads.workload_replicas import topmost_owner
-from agent.core.forecast.fixed_workers.declared_needs import FirstContainer
+from agent.core.forecast.fixed_workers.declared_needs.memory_requests import FirstContainer
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.model import names
 from agent.model.ec2 import Offering

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from agent.core.forecast.fixed_workers.declared_needs import with_declared_needs
+from agent.core.forecast.fixed_workers.declared_needs.all_needs import with_declared_needs
 from agent.core.forecast.fixed_workers.edited_cluster import EditedCluster
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from agent.aws.ebs_and_ipv4_prices import estimate_ebs_and_ipv4_cost
 from agent.core.forecast.effects_on_workloads import assess_workloads
-from agent.core.forecast.fixed_workers.declared_needs import FirstContainer, with_declared_needs
+from agent.core.forecast.fixed_workers.declared_needs.all_needs import with_declared_needs
+from agent.core.forecast.fixed_workers.declared_needs.memory_requests import FirstContainer
 from agent.core.forecast.fixed_workers.edited_cluster import EditedCluster
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from agent.core.memory_usage.effective_requests import with_used_memory
