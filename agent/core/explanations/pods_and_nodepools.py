@@ -139,7 +139,7 @@ def explain_pod(snapshot: Snapshot, plan: Plan, key: PodKey) -> PodExplanation |
     cluster = ClusterState.of(snapshot)
     placement = next((placement for placement in plan.placements if placement.pod == key), None)
     failure = next((failure for failure in plan.scheduling_failures if failure.pod == key), None)
-    state, message = _pod_state(snapshot, pod, placement, failure)
+    state, state_phrase = _pod_state(snapshot, pod, placement, failure)
 
     launch = None
     if placement is not None and placement.launch is not None:
@@ -151,7 +151,7 @@ def explain_pod(snapshot: Snapshot, plan: Plan, key: PodKey) -> PodExplanation |
     return PodExplanation(
         pod=key,
         state=state,
-        message=_refine_message(cluster, pod, placement, message),
+        message=_pod_message(cluster, pod, placement, state_phrase),
         placement=placement,
         launch=launch,
         failure=failure,
@@ -223,24 +223,22 @@ def _pod_state(
     return "Waiting", "no node has capacity for the pod, and Joinery plans no launch for it at the moment"
 
 
-def _refine_message(cluster: ClusterState, pod: Pod, placement: Placement | None, message: str) -> str:
-    """Return a more exact message if kube-scheduler rejects the pod's placement, or its replicas are being separated.
+def _pod_message(cluster: ClusterState, pod: Pod, placement: Placement | None, state_phrase: str) -> str:
+    """Return where the pod is, such as "is on node a", and for how long if its replicas are being separated.
 
     Joinery separates the replicas of a Deployment if they all run on one node. It *releases* one pod from its
     ReplicaSet, and that pod keeps serving until its replacement is ready on another node.
     """
-    if placement is not None:
-        if objection := scheduler_objections(cluster, (placement,)).get(pod.key):
-            message = f'is not bound yet, and the scheduler last reported "{objection}"'
-        if separated_pods(cluster, (placement,)):
-            return f"is moving from node {pod.node_name}, because all replicas of its Deployment run there"
+    if placement is not None and separated_pods(cluster, (placement,)):
+        return f"is moving from node {pod.node_name}, because all replicas of its Deployment run there"
+    objection = scheduler_objections(cluster, (placement,)).get(pod.key) if placement is not None else None
+    where = f'is not bound yet, and the scheduler last reported "{objection}"' if objection else state_phrase
     if is_released(pod) and is_separating(cluster, pod):
-        # This continues "is on node a".
-        message += (
-            " until its replacement pod is ready on another node, because all replicas of its Deployment ran on this "
-            "node"
+        return (
+            f"{where} until its replacement pod is ready on another node, because all replicas of its Deployment ran "
+            "on this node"
         )
-    return message
+    return where
 
 
 def _launch_options(

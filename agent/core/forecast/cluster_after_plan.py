@@ -92,6 +92,7 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
         pods=_pods_after_plan(snapshot.pods, removed_nodes, partly_drained_nodes, target_nodes),
         pools=tuple(_with_written_status(pool, plan) for pool in snapshot.pools),
         instances=instances,
+        # Certificate requests and running actions count as completed too.
         certificate_requests=(),
         busy=(),
         target_groups=None,  # All nodes then count as registered with their load balancers.

@@ -116,6 +116,7 @@ def run_forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecas
         snapshot = simulate_plan(snapshot, plan, next_time)
 
     assert first_plan is not None
+    # If the cluster has settled, ``plan`` was made from ``snapshot``. Otherwise ``snapshot`` is the result of ``plan``.
     cluster = ClusterState.of(snapshot)
     blocked_by_node = {blocked.node: blocked for blocked in BlockedDeletions.after(cluster, plan).by_claim.values()}
     return Forecast(

@@ -48,7 +48,8 @@ def find_unsized_jobs(
     """Return the recurring workloads that request too little memory, as sorted "Kind namespace/name" strings.
 
     With ``nodes_to_remove``, templates and pods count only if they could run, or do run, on one of those nodes. With
-    None, all count. The recorded usage always counts. ``idle_workloads`` is None if they are not known.
+    None, all count. The recorded usage counts on any node, unless the workload's template has no request at all.
+    ``idle_workloads`` is None if they are not known.
     """
     snapshot = cluster.snapshot
     # All three must spell a workload as ``str(TopOwner)`` does, or it is listed twice.
@@ -101,10 +102,9 @@ def _unsized_by_usage(snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload]
     for low_request in find_low_requests(snapshot, idle_workloads):
         owner = low_request.workload
         is_long_running = any(pod.restart_policy == "Always" for pod in running_pods.get(str(owner), ()))
-        # ``_unsized_by_template`` handles the templates that have no request at all.
-        has_template_without_request = (
-            not low_request.requested_bytes and find_template(owner, idle_workloads or ()) is not None
-        )
-        if owner.kind not in NON_RECURRING_KINDS and not is_long_running and not has_template_without_request:
-            workloads.add(str(owner))
+        if owner.kind in NON_RECURRING_KINDS or is_long_running:
+            continue
+        if not low_request.requested_bytes and find_template(owner, idle_workloads or ()) is not None:
+            continue  # ``_unsized_by_template`` decides on a template that has no request at all
+        workloads.add(str(owner))
     return workloads

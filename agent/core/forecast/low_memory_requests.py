@@ -24,8 +24,8 @@ from agent.model.kubernetes import Pod
 
 NON_RECURRING_KINDS: Final = frozenset({"pod", "Job", "ReplicaSet", "Deployment", "StatefulSet", "DaemonSet", "Node"})
 """The kinds of owners that start no further run once their pods are gone. "pod" stands for a pod without an owner."""
-_ALWAYS_IDLE_KINDS: Final = frozenset({"CronJob", "ScaledJob"})
-"""The recurring kinds that are always among the idle workloads, even during a run. A missing one has been deleted."""
+_KINDS_WITH_KNOWN_TEMPLATE: Final = frozenset({"CronJob", "ScaledJob"})
+"""The recurring kinds whose template is always among the idle workloads, even during a run, unless it is deleted."""
 _WORKLOAD_KEY: Final = re.compile(r"(\S+) ([^\s/]+)/(\S+)")
 """Matches "Kind namespace/name". It must parse what ``workload_key`` returns; other keys are silently skipped."""
 
@@ -131,7 +131,7 @@ def recurs_without_template(owner: TopOwner, idle_workloads: Sequence[IdleWorklo
         return False
     if idle_workloads is None:
         return True
-    if owner.kind in _ALWAYS_IDLE_KINDS:
+    if owner.kind in _KINDS_WITH_KNOWN_TEMPLATE:
         return False  # Either its template is known, or it has been deleted.
     return find_template(owner, idle_workloads) is None
 

@@ -5,6 +5,7 @@ would therefore change with every rollout or restart, so ``effects_on_workloads`
 """
 
 from collections import defaultdict
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -35,10 +36,18 @@ def steady_state(snapshot: Snapshot) -> Snapshot:
     for pdb in snapshot.pdbs:
         actual_pods = actual_pods_by_pdb.get(pdb.key, [])
         steady_pods = steady_pods_by_pdb.get(pdb.key, [])
-        is_steady = len(actual_pods) == len(steady_pods) and all(pod.ready and is_active(pod) for pod in actual_pods)
-        # The PDB's own status, if it has one (``is_counted``), is more accurate than ours for the same pods.
-        pdbs.append(pdb if pdb.is_counted and is_steady else with_pdb_status(pdb, steady_pods))
+        has_own_status = pdb.is_counted
+        # For the same pods, the PDB's own status is more accurate than a computed one.
+        if has_own_status and _are_steady_already(actual_pods, steady_pods):
+            pdbs.append(pdb)
+        else:
+            pdbs.append(with_pdb_status(pdb, steady_pods))
     return replace(snapshot, pods=tuple(pods), pdbs=tuple(pdbs))
+
+
+def _are_steady_already(actual_pods: Sequence[Pod], steady_pods: Sequence[Pod]) -> bool:
+    """Return whether all actual pods are ready, and none is surplus or missing."""
+    return len(actual_pods) == len(steady_pods) and all(pod.ready and is_active(pod) for pod in actual_pods)
 
 
 def is_evicted_by_drain(pod: Pod) -> bool:

@@ -102,10 +102,11 @@ def _is_reached_like_old_node(cluster: ClusterState, pod: Pod, old_node: Node) -
 
     The node must be a healthy target now. ``nodes_out_of_reach`` looks ahead, so it accepts a registered one.
     """
+    # On the old node itself, the pod is reached just like its replicas, even if Joinery has excluded that node.
     if pod.node_name != old_node.name and is_cut_off_from_load_balancers(cluster, pod):
         return False
     is_excluded_by_others = pod.node_name in cluster.once(_nodes_excluded_by_others)
-    if is_excluded_by_others and _is_reached_by_service_load_balancer(cluster, pod, old_node):
+    if is_excluded_by_others and _does_exclusion_label_matter(cluster, pod, old_node):
         return False
 
     instance_id = cluster.instance_id_of_node(pod.node_name)
@@ -132,7 +133,7 @@ def nodes_out_of_reach(cluster: ClusterState, pod: Pod, old_node: Node) -> list[
     required_arns = tuple(
         arn for arn, group in target_groups_of(cluster, pod).items() if old_instance_id in group.healthy
     )
-    exclusion_label_matters = _is_reached_by_service_load_balancer(cluster, pod, old_node)
+    exclusion_label_matters = _does_exclusion_label_matter(cluster, pod, old_node)
     return cluster.once(_nodes_outside_load_balancers, required_arns, exclusion_label_matters)
 
 
@@ -155,12 +156,12 @@ def _nodes_outside_load_balancers(
     return nodes_outside
 
 
-def _is_reached_by_service_load_balancer(cluster: ClusterState, pod: Pod, node: Node) -> bool:
-    """Return whether a ``Local`` Service of type LoadBalancer would reach the pod if it ran on this node.
+def _does_exclusion_label_matter(cluster: ClusterState, pod: Pod, old_node: Node) -> bool:
+    """Return whether the pod would lose requests by moving from ``old_node`` to a node with the exclusion label.
 
-    The controller of such a load balancer leaves out the nodes with the exclusion label.
+    The load balancer of a ``Local`` Service leaves out such nodes. If the old node has the label too, nothing is lost.
     """
-    if node.name in cluster.once(_nodes_excluded_by_others):
+    if old_node.name in cluster.once(_nodes_excluded_by_others):
         return False
     return any(service.is_local and service.is_load_balancer for service in services_of(cluster, pod))
 

@@ -73,6 +73,7 @@ SuggestedFix = tuple[SuggestedEdit, ...]
 _EDITS_THAT_CAN_SAVE_DATA: Final = frozenset(
     {SuggestedEdit.COPY_OR_MARK_DISPOSABLE, SuggestedEdit.COPY_DIRECTORY_OR_MARK_DISPOSABLE}
 )
+"""``NETWORK_VOLUME`` saves data too, but it is in all of a pod's fixes or in none, so it cannot favor one of them."""
 DISPOSABLE_EDITS: Final = _EDITS_THAT_CAN_SAVE_DATA | {SuggestedEdit.MARK_DISPOSABLE}
 """The edits that are printed together with the command that marks the workload as disposable."""
 
