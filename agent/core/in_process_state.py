@@ -17,7 +17,7 @@ from agent.core.lifecycle.failed_launches import detect_failed_launch
 from agent.core.lifecycle.image_bakes import shorten_quota_errors
 from agent.core.lifecycle.nodeclaim_launch import EC2_VISIBILITY_DELAY, stored_launch_request_of
 from agent.core.lifecycle.nodepool_status import recent_joins
-from agent.core.lifecycle.observed_allocatable import with_seen_allocatable
+from agent.core.lifecycle.observed_allocatable.corrections import with_observed_allocatable
 from agent.core.lifecycle.orphaned_instances import TERMINATION_LIMIT_WINDOW, OrphanSweep
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.state.cluster import ClusterState
@@ -49,7 +49,7 @@ def next_in_process_state(
     snapshot = cluster.snapshot
     # This is the snapshot's state plus the allocatable that nodes report. Fields not replaced below carry over, so an
     # entry that is not expired here or by the module that owns it stays until the daemon restarts.
-    state = with_seen_allocatable(cluster)
+    state = with_observed_allocatable(cluster)
     claim_uids = {claim.uid for claim in snapshot.claims}
 
     # Many cycles see the same list of EC2 instances, which must be counted only once.

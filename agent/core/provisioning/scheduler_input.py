@@ -10,7 +10,7 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from agent.core.lifecycle import failed_joins, unexpected_daemonsets
-from agent.core.lifecycle.observed_allocatable import corrected_types
+from agent.core.lifecycle.observed_allocatable.corrections import corrected_types
 from agent.core.lifecycle.protected_mode import protected_mode_of
 from agent.core.provisioning.input_preparation.nodes import (
     nodes_unusable_for_provisioning,

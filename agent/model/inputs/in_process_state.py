@@ -62,10 +62,10 @@ class InProcessState(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     # Nodes.
     unconsolidatable: tuple[BlockedNode, ...] = ()
     """Why the last consolidation search did not remove the nodes that it was allowed to disrupt."""
-    seen_allocatable: dict[_TypeInClass, Resources] = {}
+    allocatable_corrections: dict[_TypeInClass, Resources] = msgspec.field(default={}, name="seen_allocatable")
     """The allocatable resources that real nodes have reported, where they are below Joinery's estimate."""
     obsolete_memory_bytes: dict[str, int] = msgspec.field(default={}, name="seen_memory_bytes")
-    """What release 0.1 had instead of ``seen_allocatable``. It is converted when such a snapshot is loaded."""
+    """What release 0.1 had instead of ``allocatable_corrections``. It is converted when such a snapshot is loaded."""
     pod_digests: dict[ClaimUid, str] = msgspec.field(default={}, name="pods")
     """A digest of the pods last seen on each node. A change counts as a pod event, which delays consolidation."""
     shrink_at: dict[ClaimUid, datetime] = {}
@@ -112,8 +112,10 @@ class InProcessState(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """For workloads whose pods run to completion: the peak bytes of their last pods."""
     out_of_memory_pods: dict[WorkloadKey, OutOfMemoryPod] = msgspec.field(default={}, name="crowded_out")
 
-    # The evidence from which ``seen_allocatable`` is computed.
-    lowest_allocatable: dict[_TypeInClass, dict[ClaimUid, AllocatableReport]] = {}
+    # The evidence from which ``allocatable_corrections`` is computed.
+    lowest_allocatable_reports: dict[_TypeInClass, dict[ClaimUid, AllocatableReport]] = msgspec.field(
+        default={}, name="lowest_allocatable"
+    )
     """The nodes that reported the least, including nodes that are gone."""
     highest_allocatable: dict[ClaimUid, Resources] = msgspec.field(default={}, name="most_allocatable")
     """The highest allocatable resources that each NodeClaim's node has reported."""

@@ -62,7 +62,7 @@ def test_nodeclass_change_resets_the_observed_allocatable() -> None:
 def test_ephemeral_storage_that_is_not_reported_yet_is_ignored() -> None:
     early = less(KIND.allocatable, ephemeral_storage_bytes=0)
 
-    assert decide(joined(early)).in_process_state.seen_allocatable == {}
+    assert decide(joined(early)).in_process_state.allocatable_corrections == {}
 
 
 def test_observed_allocatable_expires_after_a_day_without_a_report() -> None:
@@ -72,7 +72,9 @@ def test_observed_allocatable_expires_after_a_day_without_a_report() -> None:
 
     def remembered(world: Snapshot, hours: int) -> bool:
         return bool(
-            decide(msgspec.structs.replace(world, now=NOW + timedelta(hours=hours))).in_process_state.seen_allocatable
+            decide(
+                msgspec.structs.replace(world, now=NOW + timedelta(hours=hours))
+            ).in_process_state.allocatable_corrections
         )
 
     assert remembered(gone, 23)
@@ -83,13 +85,13 @@ def test_observed_allocatable_expires_after_a_day_without_a_report() -> None:
 def test_later_drop_in_a_nodes_allocatable_does_not_affect_its_instance_type() -> None:
     memory = decide(joined(KIND.allocatable)).in_process_state
 
-    assert decide(joined(SMALL, in_process_state=memory)).in_process_state.seen_allocatable == {}
+    assert decide(joined(SMALL, in_process_state=memory)).in_process_state.allocatable_corrections == {}
 
 
 def test_later_rise_in_a_nodes_allocatable_corrects_the_observation() -> None:
     memory = decide(joined(SMALL)).in_process_state
 
-    assert decide(joined(KIND.allocatable, in_process_state=memory)).in_process_state.seen_allocatable == {}
+    assert decide(joined(KIND.allocatable, in_process_state=memory)).in_process_state.allocatable_corrections == {}
 
 
 def test_two_nodes_with_lower_allocatable_outvote_a_third_but_one_does_not() -> None:
@@ -98,7 +100,7 @@ def test_two_nodes_with_lower_allocatable_outvote_a_third_but_one_does_not() -> 
         nodes = tuple(node(one, allocatable=amount) for one, amount in zip(instances, amounts, strict=True))
         claims = tuple(claim(f"claim-{one.id}", instance=one) for one in instances)
         memory = decide(snapshot(instances=tuple(instances), nodes=nodes, claims=claims)).in_process_state
-        return [one.memory_bytes for one in memory.seen_allocatable.values()]
+        return [one.memory_bytes for one in memory.allocatable_corrections.values()]
 
     assert seen(SMALL, SMALL, KIND.allocatable) == [SMALL.memory_bytes]
     assert seen(SMALL, KIND.allocatable) == []
@@ -119,7 +121,7 @@ def test_two_short_lived_nodes_confirm_lower_allocatable_without_overlapping_in_
     memory, believed = InProcessState(), []
     for numbers in ([2], [], [3], [], []):
         memory = beside_older(memory, *numbers)
-        believed.append([one.memory_bytes for one in memory.seen_allocatable.values()] == [SMALL.memory_bytes])
+        believed.append([one.memory_bytes for one in memory.allocatable_corrections.values()] == [SMALL.memory_bytes])
 
     assert believed == [False, False, True, True, True]
 
@@ -130,6 +132,6 @@ def test_small_ephemeral_storage_that_is_reported_late_is_recorded() -> None:
 
     seen = decide(
         joined(less(KIND.allocatable, ephemeral_storage_bytes=disk), in_process_state=memory)
-    ).in_process_state.seen_allocatable
+    ).in_process_state.allocatable_corrections
 
     assert [one.ephemeral_storage_bytes for one in seen.values()] == [disk]
