@@ -28,7 +28,7 @@ from agent.core.exception_barrier import ExceptionBarrier
 from agent.core.existing_nodes import ExistingResult
 from agent.core.lifecycle import cordons
 from agent.core.lifecycle.launch_backoff.delayed_pods import next_backoff_end
-from agent.core.lifecycle.scheduler_disagreements import UnboundPods, track_unbound_pods
+from agent.core.lifecycle.scheduler_disagreements.unbound_pods import UnboundPods, track_unbound_pods
 from agent.core.lifecycle.uncordoning import with_nominations
 from agent.core.provisioning import capacity_buffers, node_overlays
 from agent.core.provisioning.fair_shares import with_launch_order

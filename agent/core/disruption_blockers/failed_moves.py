@@ -98,7 +98,7 @@ def _why_replacement_is_pending(
 
     was_moved = owner_uid in snapshot.configmap.stored.recent_moves
     is_replacement = was_moved and replicas_of(cluster, owner_uid).is_replacement(pod)
-    if is_replacement and backoffs.find_active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key):
+    if is_replacement and backoffs.find_active(snapshot, BackoffKind.SCHEDULER_REFUSES, backoffs.pod_subject(pod)):
         return f"its replacement {pod.key} was unschedulable despite free capacity"
     return ""
 

@@ -17,7 +17,7 @@ from agent.core.disruption.replica_separation import separated_pods
 from agent.core.disruption_blockers.budget_tracker import BudgetTracker
 from agent.core.draining.hand_overs.released_pods import is_released, is_separating
 from agent.core.draining.memory_leaks import LEAK_BACKOFF, LIMIT_CODES, find_leaks, reason_with_leak_advice
-from agent.core.lifecycle.scheduler_disagreements import scheduler_objections
+from agent.core.lifecycle.scheduler_disagreements.unbound_pods import scheduler_objections
 from agent.core.memory_usage.effective_requests import describe_effective_request, with_used_memory
 from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.node_templates import group_pools_by_weight, why_unusable

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 from datetime import datetime
 
 from agent.core.lifecycle.launch_backoff.workloads import ANY_REVISION, revision_of, workload_id_of
-from agent.core.state.backoffs import BackoffKind, find_active, of_kind, stored_in
+from agent.core.state.backoffs import BackoffKind, find_active, of_kind, pod_subject, stored_in
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.stored_state import Backoff, StoredState
 from agent.model.kubernetes import Pod
@@ -30,7 +30,7 @@ def pods_in_backoff(
         return {}
     reasons: dict[PodKey, Reason] = {}
     for pod in pods:
-        scheduler_backoff = find_active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key)
+        scheduler_backoff = find_active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod_subject(pod))
         backoff = find_active(snapshot, BackoffKind.LAUNCH, workload_id_of(pod))
         if backoff is None:
             # If the pod was gone when its node failed, its owner was unknown, so the back-off is stored under its key.

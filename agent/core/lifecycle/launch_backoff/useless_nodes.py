@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from agent.core.lifecycle.launch_backoff.workloads import reschedulable_pods, revision_of, workload_id_of
 from agent.core.scheduling.pod_classification import pods_launched_for
-from agent.core.state.backoffs import BackoffKind, Backoffs, after_failure, by_stored_key, find_last
+from agent.core.state.backoffs import BackoffKind, Backoffs, after_failure, by_stored_key, find_last, pod_subject
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Node, NodeClaim, Pod
@@ -106,7 +106,7 @@ def _is_useless(cluster: ClusterState, claim: NodeClaim, node: Node, pod: Pod) -
     joined_at = node.meta.created_at or cluster.snapshot.now
     if (pod.meta.created_at or joined_at) > joined_at:
         return False  # the node was launched for an earlier pod with the same name, as in a StatefulSet
-    if find_last(cluster.snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key) is not None:
+    if find_last(cluster.snapshot, BackoffKind.SCHEDULER_REFUSES, pod_subject(pod)) is not None:
         return False  # ``scheduler_disagreements`` already has a back-off for this pod
     for other_pod in pods_on_node:
         was_pending_at_join = (other_pod.meta.created_at or joined_at) < joined_at

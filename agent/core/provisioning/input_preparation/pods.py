@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from agent.core.draining.workloads.pod_storage import DataLocation, data_location_of
-from agent.core.lifecycle.scheduler_disagreements import LaunchRetry, pods_to_retry
+from agent.core.lifecycle.scheduler_disagreements.rejected_pods import LaunchRetry, pods_to_retry
 from agent.core.provisioning import dedicated_job_nodes, worker_directories
 from agent.core.provisioning.consolidation_tolerations import with_consolidation_tolerations
 from agent.core.provisioning.gang_placement import with_gang_constraints
