@@ -2,7 +2,7 @@
 
 A node is *useless* if it has joined, but the pod that it was launched for still needs another one. Without a delay,
 such a pod would launch instances in an endless loop. Each useless node in a row doubles the delay (the *back-off*) of
-the pod's workload. ``early_ends`` removes the back-off once a later node runs that workload.
+the pod's workload. ``recoveries`` removes the back-off once a later node runs that workload.
 
 In a ``Backoff``, ``failed_at`` is the time of the last failure, and ``until`` the end of the delay.
 """
@@ -23,7 +23,7 @@ from agent.model.plan import Placement
 from agent.model.reasons import Reason
 
 NOT_SERVED: Final = "NotServed"
-"""The reason code for a useless node. It is stored with the back-off, and ``early_ends`` recognizes it."""
+"""The reason code for a useless node. It is stored with the back-off, and ``recoveries`` recognizes it."""
 
 
 def backoffs_for_useless_nodes(cluster: ClusterState, pods: Iterable[Pod], placements: Iterable[Placement]) -> Backoffs:
