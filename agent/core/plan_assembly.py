@@ -11,9 +11,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from agent.core import state_in_configmap
-from agent.core.disruption import colocation_notes, replica_separation
+from agent.core.disruption import colocation_notes
 from agent.core.disruption.blocked_savings import waste_by_pool
 from agent.core.disruption.disrupt import DisruptionPlan
+from agent.core.disruption.separation.steps import separation_actions
 from agent.core.disruption_blockers.failed_moves import (
     backoffs_for_failed_moves,
     backoffs_for_unused_replacements,
@@ -168,7 +169,7 @@ def _actions_in_order(
     with barrier.guard("nodes that are short of memory"):
         actions += full_node_taints.actions(cluster, disrupted.scheduled)
     with barrier.guard("replicas on one node"):
-        actions += replica_separation.separation_actions(cluster, disrupted.separation)
+        actions += separation_actions(cluster, disrupted.separation)
 
     actions += existing.deferred_writes
     with barrier.guard("statuses of NodeOverlays"):

@@ -56,7 +56,7 @@ def may_return_to_only_worker(cluster: ClusterState, pod: Pod, worker: Node, to_
     This is the one case in which replicas may end up on one node. During a burst, Joinery may have moved a replica off
     a cluster's only worker. If it could not return afterwards, the cluster would pay for a second node forever.
     """
-    # ``disruption.replica_separation`` records such a move as a back-off.
+    # ``disruption.separation`` records such a move as a back-off.
     subject = only_worker_record_name(cluster, pod, worker)
     if backoffs.find_active(cluster.snapshot, BackoffKind.ONLY_WORKER, subject) is None:
         return False

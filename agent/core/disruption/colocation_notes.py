@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from agent.core.disruption.replica_separation import describe_backoff, describe_colocation
+from agent.core.disruption.separation.reporting import describe_backoff, describe_colocation
 from agent.core.disruption_blockers.colocated_replicas import (
     ColocatedReplicas,
     colocated_replicas,
@@ -102,7 +102,7 @@ def _is_worth_a_note(cluster: ClusterState, replicas: ColocatedReplicas) -> bool
 
 def _common_service(cluster: ClusterState, replicas: ColocatedReplicas) -> Service | None:
     """Return the first Service by name that selects all the replicas, or None. Those only for metrics are ignored."""
-    for service in sorted(services_with_users(cluster, replicas.youngest), key=lambda service: service.meta.name):
+    for service in sorted(services_with_users(cluster, replicas.pod_to_move), key=lambda service: service.meta.name):
         if all(service in services_with_users(cluster, pod) for pod in replicas.pods):
             return service
     return None
@@ -137,7 +137,7 @@ def _spread_advice(cluster: ClusterState, replicas: ColocatedReplicas, service: 
     # `_spread_command` sets maxSkew for the present number of replicas, so each further one may need its own node.
     cost = "may add a node to the bill, or several if the workload scales up"
     advice = f"to separate them, require a topology spread over {names.HOSTNAME}, which {restart}, and {cost}"
-    workload = topmost_owner(replicas.youngest, cluster.snapshot.workloads)
+    workload = topmost_owner(replicas.pod_to_move, cluster.snapshot.workloads)
     # Editing a bare ReplicaSet would not reach its running pods, and an operator would undo an edit of its workload.
     if workload is None or workload.kind == "ReplicaSet" or workload.owner_uid:
         return advice

@@ -1,6 +1,6 @@
 """Finds the workloads behind a Service whose replicas all run on one node.
 
-If that node fails, the Service is down until new pods have started. So ``disruption.replica_separation`` moves one
+If that node fails, the Service is down until new pods have started. So ``disruption.separation`` moves one
 replica of each such workload to another node, unless ``separation_blockers`` finds a reason not to.
 """
 
@@ -29,8 +29,8 @@ class ColocatedReplicas(msgspec.Struct, frozen=True):
     """When the last of them became ready."""
 
     @property
-    def youngest(self) -> Pod:
-        """The pod to move. A ReplicaSet also prefers to delete its youngest pod."""
+    def pod_to_move(self) -> Pod:
+        """The youngest pod. A ReplicaSet also prefers to delete its youngest pod."""
         return self.pods[-1]
 
     @property

@@ -64,7 +64,7 @@ _MESSAGE_BY_CAUSE: Final = {
 def separation_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     """Return why Joinery does not try to separate the replicas now, or "" if it may.
 
-    Waiting for ``replicas.settled_at`` is no blocker; ``disruption.replica_separation`` does that.
+    Waiting for ``replicas.settled_at`` is no blocker; ``disruption.separation`` does that.
     """
     if is_downtime_allowed(cluster, replicas):
         return f"their NodePool is annotated {names.ALLOW_DOWNTIME}"
@@ -90,18 +90,18 @@ def _governing_pools(cluster: ClusterState, replicas: ColocatedReplicas) -> list
     """
     claim = cluster.claim_of(replicas.node.name)
     if claim is None:
-        return [pool for pool in cluster.snapshot.pools if tolerates(replicas.youngest.tolerations, pool.taints)]
+        return [pool for pool in cluster.snapshot.pools if tolerates(replicas.pod_to_move.tolerations, pool.taints)]
     pool = cluster.pool_of(claim)
     return [pool] if pool is not None else []
 
 
 def workload_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     """Return why the pods or the settings rule out a hand-over on any node, or "" if they do not."""
-    for cause in hand_over_obstacles.obstacles(cluster, replicas.youngest):
+    for cause in hand_over_obstacles.obstacles(cluster, replicas.pod_to_move):
         # A drain hands over only single replicas, and gives any other pod this cause. A separation has no such limit.
         if cause is not DowntimeCause.ONLY_SERVING_REPLICA:
             return _describe(cause)
-    if replicas.youngest.preferred_affinity:
+    if replicas.pod_to_move.preferred_affinity:
         return _describe(DowntimeCause.AFFINITY)
 
     # The ReplicaSet chooses which pod it deletes at the end, so each of them must be movable.
@@ -124,7 +124,7 @@ def fixed_worker_directory(cluster: ClusterState, replicas: ColocatedReplicas) -
 
     Somebody may have copied its files there by hand. On another node, a replica would be Ready and serve nothing.
     """
-    pod = replicas.youngest
+    pod = replicas.pod_to_move
     if not replicas.node.is_fixed or cluster.disposable.covers(pod):
         return ""
     return pod.host_folder or pod.read_only_host_path
@@ -142,7 +142,7 @@ def _node_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
         return "no NodePool matches them"
 
     claim = claim_or_stand_in(cluster, node)
-    moved_pods = pods_needing_new_node(cluster, [replicas.youngest])
+    moved_pods = pods_needing_new_node(cluster, [replicas.pod_to_move])
     if blocker := annotation_blocker(cluster, claim, node) or load_balancer_blocker(cluster, node, moved_pods):
         return blocker.message
     for pool in pools:

@@ -9,7 +9,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from agent.core.disruption.methods.run_in_order import METHODS
-from agent.core.disruption.replica_separation import separated_pods
+from agent.core.disruption.separation.reporting import separated_pods
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.lifecycle.nodepool_status import is_joinery_paused
 from agent.core.state.cluster import ClusterState

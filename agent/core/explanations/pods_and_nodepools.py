@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from agent.core.disruption.replica_separation import separated_pods
+from agent.core.disruption.separation.reporting import separated_pods
 from agent.core.disruption_blockers.budget_tracker import BudgetTracker
 from agent.core.draining.hand_overs.released_pods import is_released, is_separating
 from agent.core.draining.memory_leaks import LEAK_BACKOFF, LIMIT_CODES, find_leaks, reason_with_leak_advice

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from agent.core.decide import decide
-from agent.core.disruption.replica_separation import separated_pods
+from agent.core.disruption.separation.reporting import separated_pods
 from agent.core.forecast.cluster_after_plan import BlockedDeletions, simulate_plan
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState, object_ref

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from agent.core.decide import decide
-from agent.core.disruption.replica_separation import separated_pods
+from agent.core.disruption.separation.reporting import separated_pods
 from agent.core.provisioning.provisioning_request_status import request_progress
 from agent.core.scheduling.pod_classification import find_pending_pods
 from agent.core.state.cluster import ClusterState

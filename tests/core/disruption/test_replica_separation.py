@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.disruption import replica_separation
 from agent.core.disruption.colocation_notes import status_notes
+from agent.core.disruption.separation import replica_separation
 from agent.core.explanations.nodes import explain_node
 from agent.core.explanations.pods_and_nodepools import explain_pod
 from agent.core.forecast.future_cycles import run_forecast

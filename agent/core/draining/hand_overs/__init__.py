@@ -1,6 +1,6 @@
 """Starts a pod's replacement before the pod stops, by *releasing* the pod from its ReplicaSet.
 
-A drain does that for a Deployment's only pod (a *hand-over*), and ``disruption.replica_separation`` for replicas that
+A drain does that for a Deployment's only pod (a *hand-over*), and ``disruption.separation`` for replicas that
 share a node (a *separation*).
 
 * ``released_pods``: what a release is, and the state of a released pod. Start here.

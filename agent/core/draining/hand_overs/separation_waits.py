@@ -1,6 +1,6 @@
 """Decides how long a pod that was released to separate replicas waits for its replacement on another node.
 
-In a *separation*, ``disruption.replica_separation`` taints a node that has all replicas of a workload, and *releases*
+In a *separation*, ``disruption.separation`` taints a node that has all replicas of a workload, and *releases*
 one of them from its ReplicaSet. The ReplicaSet then creates a replacement, while the released pod waits in two stages:
 
 1. Until the replacement is scheduled. The node keeps its taint, so that kube-scheduler chooses another one.

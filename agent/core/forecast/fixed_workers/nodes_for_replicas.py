@@ -1,7 +1,7 @@
 """Predicts the nodes that Joinery would launch to separate replicas, once some fixed workers are gone.
 
 If all replicas of a Service share a node, the daemon moves one of them, and launches a node if no other has free
-capacity (``disruption.replica_separation``). Removing fixed workers, which are nodes that Joinery did not launch, uses
+capacity (``disruption.separation``). Removing fixed workers, which are nodes that Joinery did not launch, uses
 up free capacity. So a saving has to count the price of such further nodes.
 
 This module builds the cluster as it would be after the removal, and then finds a node for one replica of each such
@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
-from agent.core.disruption import second_nodes
+from agent.core.disruption.separation import second_nodes
 from agent.core.disruption_blockers.colocated_replicas import (
     ColocatedReplicas,
     colocated_replicas,
@@ -50,7 +50,7 @@ def launches_for_replicas(
     launches: list[Launch] = []
     first_unused_id = 1 + max((launch.id for launch in forecast.launches), default=-1)
     for replicas in _separable_replicas(future, owner_uids):
-        pod = replicas.youngest
+        pod = replicas.pod_to_move
         candidates = _candidate_nodes(future, replicas, new_nodes)
         target = next((node for node in candidates if pod.requests.fits_in(free_capacity[node.name])), None)
         if target is not None:
@@ -88,7 +88,7 @@ def _separable_replicas(cluster: ClusterState, owner_uids: list[str]) -> Iterato
 def _candidate_nodes(cluster: ClusterState, replicas: ColocatedReplicas, new_nodes: list[Node]) -> Iterator[Node]:
     """Yield the nodes that suit one of the replicas: the cluster's first, then those added for other replicas."""
     yield from second_nodes.possible_second_nodes(cluster, replicas)
-    yield from (node for node in new_nodes if node_allows_pod(cluster, replicas.youngest, node))
+    yield from (node for node in new_nodes if node_allows_pod(cluster, replicas.pod_to_move, node))
 
 
 def _cluster_after_removal(

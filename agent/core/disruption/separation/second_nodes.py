@@ -25,7 +25,8 @@ from agent.core.memory_usage.full_nodes import find_full_nodes
 from agent.core.provisioning.provisioner import may_launch
 from agent.core.provisioning.scheduler import schedule
 from agent.core.provisioning.scheduler_input import build_scheduling_input
-from agent.core.scheduling.input_and_result import SchedulingResult
+from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
+from agent.core.scheduling.node_affinity import with_node_requirement
 from agent.core.scheduling.node_fit import free_capacity_of
 from agent.core.scheduling.pod_classification import is_active, pods_launched_for
 from agent.core.scheduling.requirements import selector_matches
@@ -57,7 +58,7 @@ def existing_second_node(
 
 def possible_second_nodes(cluster: ClusterState, replicas: ColocatedReplicas) -> Iterator[Node]:
     """Yield each other node that could take one of the replicas now."""
-    pod = replicas.youngest
+    pod = replicas.pod_to_move
     for node in cluster.once(_schedulable_nodes):
         has_capacity = node.name != replicas.node.name and pod.requests.fits_in(free_capacity_of(cluster, node))
         if has_capacity and is_candidate_node(cluster, pod, node) and _is_lasting_target(cluster, pod, node):
@@ -101,8 +102,11 @@ def _is_lasting_target(cluster: ClusterState, pod: Pod, node: Node) -> bool:
 
 
 def _repels(pod: Pod, other: Pod) -> bool:
-    """Return whether a required anti-affinity of ``pod`` may forbid it to share a node with ``other``."""
-    for term in pod.anti_affinity:
+    """Return whether a required anti-affinity of ``pod`` may forbid it to share a node with ``other``.
+
+    The topology key is ignored, because two pods on one node are in the same domain for any key that the node has.
+    """
+    for term in pod.anti_affinity:  # only the required terms
         namespaces = term.namespaces or (pod.meta.namespace,)
         may_cover_namespace = other.meta.namespace in namespaces or term.namespace_selector is not None
         if may_cover_namespace and term.selector is not None and selector_matches(term.selector, other.meta.labels):
@@ -112,7 +116,7 @@ def _repels(pod: Pod, other: Pod) -> bool:
 
 def claims_launched_for(cluster: ClusterState, replicas: ColocatedReplicas) -> Iterator[NodeClaim]:
     """Yield the recent NodeClaims that were launched to separate these replicas."""
-    for claim in cluster.once(recent_claims_by_pod).get(replicas.youngest.key, ()):
+    for claim in cluster.once(recent_claims_by_pod).get(replicas.pod_to_move.key, ()):
         # Skip a NodeClaim from before the replicas were ready: it was launched for the pod while that was Pending.
         if claim.meta.created_at is None or claim.meta.created_at > replicas.ready_since:
             yield claim
@@ -129,19 +133,19 @@ def recent_claims_by_pod(cluster: ClusterState) -> dict[str, list[NodeClaim]]:
     return claims_by_pod
 
 
+def is_starting(claim: NodeClaim) -> bool:
+    """Return whether the NodeClaim is still on its way to becoming a node."""
+    return not claim.is_true("Initialized") and not claim.is_being_removed
+
+
 def may_launch_second_node(cluster: ClusterState, scheduled: SchedulingResult) -> bool:
-    """Return whether launches are allowed now, and no other node is starting that may have capacity for the replica."""
-    # ``replica_separation.with_separation`` requires that the plan has no other launch.
+    """Return whether launches are allowed, and no planned or starting node may have capacity for the replica."""
     if not may_launch(cluster.snapshot) or scheduled.launches:
         return False
+    cutoff = cluster.snapshot.now - _MAX_WAIT_FOR_OTHER_NODES
     for claim in cluster.snapshot.claims:
-        is_young = (
-            claim.meta.created_at is None or cluster.snapshot.now - claim.meta.created_at < _MAX_WAIT_FOR_OTHER_NODES
-        )
-        if not is_young or claim.is_test_node:
-            continue
-        is_starting = not claim.is_true("Initialized") and not claim.is_being_removed
-        if is_starting:
+        is_young = claim.meta.created_at is None or claim.meta.created_at > cutoff
+        if is_young and not claim.is_test_node and is_starting(claim):
             return False
     return True
 
@@ -150,12 +154,15 @@ def schedule_on_new_node(cluster: ClusterState, pod: Pod) -> SchedulingResult:
     """Return the launch of the cheapest node for a copy of the running pod, or the reason why there is none."""
     downtime_pools = tuple(pool.name for pool in cluster.snapshot.pools if pool.allows_downtime)
     if downtime_pools:
-        # The pod has no such terms yet, because a pod with a volume is never separated.
-        exclusion = Requirement(names.NODEPOOL, "NotIn", downtime_pools)
-        pod = replace(pod, extra_node_terms=((exclusion,),))
-    # The size of a new node depends only on the pod and the DaemonSets, so all other pods are left out.
+        pod = with_node_requirement(pod, Requirement(names.NODEPOOL, "NotIn", downtime_pools))
+    return schedule(_input_for_new_nodes_only(cluster, pod))
+
+
+def _input_for_new_nodes_only(cluster: ClusterState, pod: Pod) -> SchedulingInput:
+    """Return a scheduler input in which existing nodes take no pod, but still count against the cluster-wide limits."""
+    # The size of a new node depends only on the pod and the DaemonSets, so all other pods are left out. The copy of the
+    # cluster shares the original's indexes and its cache for ``once``.
     daemon_pods = tuple(other for other in cluster.bound_pods if other.is_daemonset_pod)
     inputs = build_scheduling_input(replace(cluster, bound_pods=daemon_pods), (pod,))
-    # Existing nodes must not be targets, but must still count against the cluster-wide limits. ``stand_in_claims`` are
-    # NodeClaims that the scheduler only counts, so all NodeClaims are passed as such.
-    return schedule(replace(inputs, nodes=(), stand_in_claims=inputs.claims_for_cluster_limits))
+    # The scheduler only counts ``stand_in_claims``, and places nothing on them.
+    return replace(inputs, nodes=(), stand_in_claims=inputs.claims_for_cluster_limits)
