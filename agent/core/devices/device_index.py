@@ -1,13 +1,17 @@
 """Answers questions about the cluster's DRA devices that both resource requests and node capacity depend on.
 
-For example: which driver is behind a DeviceClass, and how many shares does a shared device have? A *shared* device
-serves several ResourceClaims at once. An *inventory* is the devices of one node or instance type. ``allocation``
-defines capacities, counters and variants.
+For example: which driver is behind a DeviceClass, and how many shares does a shared device have?
+
+* An *inventory* is the devices of one node or instance type.
+* A *shared* device serves several ResourceClaims at once. Each gets a *share* of its *capacities*, such as memory.
+* A *partition* is a part of a physical device, such as a MIG slice.
+* A *variant* is one way to satisfy a set of ResourceClaims.
 """
 
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import cached_property
 from typing import Final
 
 from agent.core.devices.allocation import (
@@ -30,6 +34,7 @@ from agent.model.devices import (
     ResourceClaimSpec,
     qualify_name,
 )
+from agent.model.kubernetes import Toleration
 from agent.model.names import NodeName
 from agent.model.resources import DEVICE_RESOURCE_PREFIX
 
@@ -38,7 +43,7 @@ UNKNOWN_DRIVER: Final = ""
 
 
 class DeviceIndex:
-    """The DeviceClasses and devices of one snapshot. Its answers never change after construction."""
+    """The DeviceClasses and devices of one snapshot. Its answers never change, so they are cached."""
 
     def __init__(
         self,
@@ -47,7 +52,7 @@ class DeviceIndex:
         matches: Matcher,
         *,
         extended_resources: Collection[str],
-        specs: Iterable[ResourceClaimSpec],
+        specs: Collection[ResourceClaimSpec],
     ) -> None:
         """Index the DeviceClasses and the devices.
 
@@ -62,58 +67,78 @@ class DeviceIndex:
         self.inventories = inventories
         self.all_inventories = inventories.all_distinct()
         self.matches = matches
-
+        self.class_by_extended_resource = _classes_serving(extended_resources, classes)
+        """The DeviceClass that serves each requested extended resource, if any does."""
+        self._specs = specs
         self._nodes_cache: dict[tuple[DeviceRequest, ...], tuple[NodeName, ...]] = {}
         self._driver_cache: dict[str, str] = {}
 
-        self.class_by_extended_resource = _classes_serving(extended_resources, classes)
-        """The DeviceClass that serves each requested extended resource, if any does."""
-
-        self.shared_devices: set[Device] = set()
-        self.devices_on_partitioned_nodes: set[Device] = set()
-        """All free devices, partitions or not, of the nodes and instance types that have partitions."""
+    @cached_property
+    def shared_devices(self) -> set[Device]:
+        devices: set[Device] = set()
         for inventory in self.all_inventories:
-            self.shared_devices.update(device for device in inventory.free if device.is_shareable)
-            if any(device.counters for device in inventory.free):
-                self.devices_on_partitioned_nodes.update(inventory.free)
-        self.shared_capacities: set[tuple[str, str]] = set()
+            devices.update(device for device in inventory.free if device.is_shareable)
+        return devices
+
+    @cached_property
+    def shared_capacities(self) -> set[tuple[str, str]]:
         """The (driver, name) of each capacity of a shared device."""
+        capacities: set[tuple[str, str]] = set()
         for device in self.shared_devices:
-            self.shared_capacities.update((device.driver, capacity.name) for capacity in device.capacities)
+            capacities.update((device.driver, capacity.name) for capacity in device.capacities)
+        return capacities
 
-        requests = self._distinct_requests(specs)
-        # From here on, ``driver_of`` is called, which needs the attributes above.
-        self._toleration_sets = {request.tolerations for request in requests}
-        self._defaulted_capacities = self._capacities_omitted_by(requests)
-        """The capacities of shared devices for which some request names no amount, and so consumes the default."""
-        requests_for_all = filter(wants_all_devices, requests)
-        drivers = {self.driver_of(request.device_class) for request in requests_for_all}
-        self.drivers_claimed_whole = drivers - {UNKNOWN_DRIVER}
+    @cached_property
+    def devices_on_partitioned_nodes(self) -> set[Device]:
+        """All free devices, partitions or not, of the inventories that have a free partition."""
+        devices: set[Device] = set()
+        for inventory in self.all_inventories:
+            if any(device.is_partition for device in inventory.free):
+                devices.update(inventory.free)
+        return devices
+
+    @cached_property
+    def drivers_claimed_whole(self) -> set[str]:
         """The drivers whose devices some request takes with ``allocationMode: All``."""
+        drivers = {self.driver_of(request.device_class) for request in self._requests if wants_all_devices(request)}
+        return drivers - {UNKNOWN_DRIVER}
 
-    def _distinct_requests(self, specs: Iterable[ResourceClaimSpec]) -> set[DeviceRequest]:
-        """Return the requests of all claims whose DeviceClass exists, plus one for each served extended resource."""
+    @cached_property
+    def _requests(self) -> set[DeviceRequest]:
+        """The requests of all ResourceClaims whose DeviceClass exists, plus one for each served extended resource."""
         requests: set[DeviceRequest] = set()
-        for spec in specs:
+        for spec in self._specs:
             for alternatives in spec.requests:
                 requests.update(request for request in alternatives if request.device_class in self.classes)
         for device_class in self.class_by_extended_resource.values():
             requests.add(DeviceRequest("", device_class.meta.name))
         return requests
 
-    def _capacities_omitted_by(self, requests: Collection[DeviceRequest]) -> set[str]:
-        """Return the capacities of shared devices for which some request for their driver names no amount."""
-        omitted = set()
+    @cached_property
+    def _toleration_sets(self) -> set[tuple[Toleration, ...]]:
+        return {request.tolerations for request in self._requests}
+
+    @cached_property
+    def _defaulted_capacities(self) -> set[str]:
+        """The capacities of shared devices for which some request names no amount, and so consumes the default.
+
+        A name is enough to identify one, because it includes a domain, as in ``gpu.nvidia.com/memory``.
+        """
+        defaulted = set()
         for driver, capacity_name in self.shared_capacities:
-            for request in requests:
+            for request in self._requests:
                 if self.driver_of(request.device_class) != driver:
                     continue
                 if all(qualify_name(name, driver) != capacity_name for name, _ in request.capacity):
-                    omitted.add(capacity_name)
-        return omitted
+                    defaulted.add(capacity_name)
+        return defaulted
 
     def driver_of(self, class_name: str) -> str:
-        """Return the name of the only driver whose devices the DeviceClass selects, or ``UNKNOWN_DRIVER``."""
+        """Return the name of the only driver whose devices the DeviceClass selects, or ``UNKNOWN_DRIVER``.
+
+        Raises:
+            KeyError: The DeviceClass does not exist.
+        """
         if class_name not in self._driver_cache:
             selectors = self.classes[class_name].selectors
             drivers: set[str] = set()
@@ -133,10 +158,7 @@ class DeviceIndex:
         return not device.taints or any(tolerates(tolerations, device.taints) for tolerations in self._toleration_sets)
 
     def device_counts(self, inventory: DeviceInventory) -> Counter[str]:
-        """Return the amount of each ``devices.joinery.sh/DRIVER``. A shared device counts once for each free share.
-
-        Do not cache the result, because ``device_supply`` adds to it.
-        """
+        """Return a new counter of each ``devices.joinery.sh/DRIVER``. A shared device counts once per free share."""
         consumed = dict(inventory.consumed)
         counts: Counter[str] = Counter()
         for device_index, device in enumerate(inventory.free):
@@ -183,18 +205,21 @@ def wants_all_devices(request: DeviceRequest) -> bool:
 
 
 def _classes_serving(extended_resources: Collection[str], classes: Sequence[DeviceClass]) -> dict[str, DeviceClass]:
-    """Return the DeviceClass that serves each of the resources. Of several, the newest wins, then the first by name."""
-    by_name_descending = sorted(classes, key=lambda device_class: device_class.meta.name, reverse=True)
-    winner_last = sorted(by_name_descending, key=_creation_timestamp)
+    """Return the DeviceClass that serves each of the resources, for those that have one."""
     class_by_resource = {}
-    for device_class in winner_last:
-        for resource in (DEVICE_CLASS_RESOURCE_PREFIX + device_class.meta.name, device_class.extended_resource):
-            if resource in extended_resources:
-                class_by_resource[resource] = device_class
+    for resource in sorted(extended_resources):
+        serving = [device_class for device_class in classes if _can_serve(device_class, resource)]
+        if serving:
+            class_by_resource[resource] = min(serving, key=_newest_first_then_by_name)
     return class_by_resource
 
 
-def _creation_timestamp(device_class: DeviceClass) -> float:
-    """Return when the DeviceClass was created. One without a creation time counts as the newest."""
+def _can_serve(device_class: DeviceClass, resource: str) -> bool:
+    return resource in (DEVICE_CLASS_RESOURCE_PREFIX + device_class.meta.name, device_class.extended_resource)
+
+
+def _newest_first_then_by_name(device_class: DeviceClass) -> tuple[float, str]:
+    """Return a sort key. A DeviceClass without a creation time counts as the newest."""
     created_at = device_class.meta.created_at
-    return created_at.timestamp() if created_at else math.inf
+    timestamp = created_at.timestamp() if created_at else math.inf
+    return -timestamp, device_class.meta.name
