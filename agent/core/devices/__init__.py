@@ -11,6 +11,8 @@ Start with ``snapshot_with_device_resources``, which does that for a whole snaps
 * ``device_index``: answers questions about those devices, such as which driver is behind a DeviceClass.
 * ``virtual_resources``: names the resources that stand for ResourceClaims and devices.
 * ``claims_as_resources``: converts ResourceClaims into requests for those resources.
+* ``variant_requests``: computes the amounts of those requests.
+* ``claim_registry``: collects what all converted ResourceClaims request.
 * ``device_supply``: converts a node's devices into amounts of those resources.
 * ``pod_claims``: looks up each pod's ResourceClaims.
 * ``pod_requests``: rewrites the pods to request the resources.

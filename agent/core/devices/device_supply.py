@@ -1,7 +1,7 @@
 """Converts a node's devices (its *inventory*) into amounts of the virtual resources that pods request.
 
 ``virtual_resources`` lists those resources. Which of them exist depends on the pods' ResourceClaims, so the conversion
-starts from the ``RequestedResources`` that ``claims_as_resources`` has collected. A pod fits on no node if it requests
+starts from the ``RequestedResources`` that ``claim_registry`` has collected. A pod fits on no node if it requests
 a resource for which this module reports no amount.
 
 A *shared* device serves several ResourceClaims at once. ``allocation`` defines capacities, counters and variants.
@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 
 from agent.core.devices.allocation import DeviceInventory, count_allocations
-from agent.core.devices.claims_as_resources import RequestedResources
+from agent.core.devices.claim_registry import RequestedResources
 from agent.core.devices.device_index import DeviceIndex
 from agent.core.devices.virtual_resources import (
     CAPACITY_PREFIX,

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from agent.core.devices.allocation import ClaimVariant, DeviceInventory
-from agent.core.devices.claims_as_resources import ClaimRegistry
+from agent.core.devices.claim_registry import ClaimRegistry
 from agent.core.devices.device_index import DeviceIndex
 from agent.core.devices.pod_claims import PodClaimsIndex
 from agent.core.scheduling.pod_classification import pods_launched_for

@@ -19,7 +19,8 @@ from enum import Enum, auto
 
 from msgspec.structs import replace
 
-from agent.core.devices.claims_as_resources import ClaimRegistry, DeviceDemand, unsatisfiable_demand
+from agent.core.devices.claim_registry import ClaimRegistry
+from agent.core.devices.claims_as_resources import DeviceDemand, unsatisfiable_demand
 from agent.core.devices.pod_claims import PodClaims, PodClaimsIndex, intersect_terms
 from agent.core.devices.virtual_resources import pause_resource_for
 from agent.core.scheduling.pod_classification import is_active, is_pending
