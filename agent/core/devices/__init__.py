@@ -9,6 +9,7 @@ Start with ``snapshot_with_device_resources``, which does that for a whole snaps
 * ``inventories``: collects the devices of all nodes and instance types.
 * ``allocation``: counts how many times one node's devices can satisfy a set of ResourceClaims.
 * ``device_index``: answers questions about those devices, such as which driver is behind a DeviceClass.
+* ``device_shares``: counts how many requests a shared device can serve.
 * ``virtual_resources``: names the resources that stand for ResourceClaims and devices.
 * ``claims_as_resources``: converts ResourceClaims into requests for those resources.
 * ``variant_requests``: computes the amounts of those requests.

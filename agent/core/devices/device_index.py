@@ -10,30 +10,22 @@ For example: which driver is behind a DeviceClass, and how many shares does a sh
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import cached_property
 from typing import Final
 
 from agent.core.devices.allocation import (
-    MAX_ALLOCATIONS,
     ClaimVariant,
-    Consumable,
     DeviceInventory,
     Matcher,
     claim_variants,
     count_allocations,
     is_selected,
 )
+from agent.core.devices.device_shares import count_free_shares, names_amount_for
 from agent.core.devices.inventories import DeviceInventories
 from agent.core.scheduling.taints import tolerates
-from agent.model.devices import (
-    DEVICE_CLASS_RESOURCE_PREFIX,
-    Device,
-    DeviceClass,
-    DeviceRequest,
-    ResourceClaimSpec,
-    qualify_name,
-)
+from agent.model.devices import DEVICE_CLASS_RESOURCE_PREFIX, Device, DeviceClass, DeviceRequest, ResourceClaimSpec
 from agent.model.kubernetes import Toleration
 from agent.model.names import NodeName
 from agent.model.resources import DEVICE_RESOURCE_PREFIX
@@ -120,17 +112,12 @@ class DeviceIndex:
 
     @cached_property
     def _defaulted_capacities(self) -> set[str]:
-        """The capacities of shared devices for which some request names no amount, and so consumes the default.
-
-        A name is enough to identify one, because it includes a domain, as in ``gpu.nvidia.com/memory``.
-        """
+        """The names of the shared capacities for which some request for their driver names no amount."""
         defaulted = set()
-        for driver, capacity_name in self.shared_capacities:
-            for request in self._requests:
-                if self.driver_of(request.device_class) != driver:
-                    continue
-                if all(qualify_name(name, driver) != capacity_name for name, _ in request.capacity):
-                    defaulted.add(capacity_name)
+        for driver, name in self.shared_capacities:
+            requests = (request for request in self._requests if self.driver_of(request.device_class) == driver)
+            if not all(names_amount_for(request, driver, name) for request in requests):
+                defaulted.add(name)
         return defaulted
 
     def driver_of(self, class_name: str) -> str:
@@ -162,22 +149,11 @@ class DeviceIndex:
         consumed = dict(inventory.consumed)
         counts: Counter[str] = Counter()
         for device_index, device in enumerate(inventory.free):
-            shares = self._free_shares(device, device_index, consumed) if device.is_shareable else 1
+            shares = 1
+            if device.is_shareable:
+                shares = count_free_shares(device, device_index, consumed, self._defaulted_capacities)
             counts[DEVICE_RESOURCE_PREFIX + device.driver] += shares if self.is_usable(device) else 0
         return counts
-
-    def _free_shares(self, device: Device, device_index: int, consumed: Mapping[Consumable, int]) -> int:
-        """Return how many more requests a shared device can serve. ``device_index`` is its index in its inventory."""
-        shares = MAX_ALLOCATIONS
-        for capacity in device.capacities:
-            # If some request names no amount, every share is planned with the size that such a request gets. Otherwise
-            # a share has the smallest allowed size: 16 GiB are 4 shares by a default of 4 GiB, or 16 by a minimum of 1.
-            default_size = capacity.total if capacity.default is None else capacity.default
-            share_size = default_size if capacity.name in self._defaulted_capacities else capacity.minimum
-            if share_size:
-                remaining = max(0, capacity.total - consumed.get((device_index, capacity.name), 0))
-                shares = min(shares, remaining // share_size)
-        return shares
 
     def nodes_with_devices(self, requests: tuple[DeviceRequest, ...]) -> tuple[NodeName, ...]:
         """Return the nodes that have published devices for each of the requests, whether or not they are allocated."""
