@@ -10,7 +10,7 @@ from agent.aws.errors import AwsError, Gone, NoCredentials, translate_errors
 from agent.aws.session import AwsSession
 from agent.aws.vcpu_quotas import STANDARD_QUOTA_CODES, read_vcpu_quota
 from agent.aws_trial.errors import TrialError, describe
-from agent.model.user_messages import shell_quote
+from agent.model.messages.quoting import shell_quote
 from agent.preflight.account import vcpu_quotas
 
 _NEEDED_VCPUS: Final = 6

@@ -19,7 +19,7 @@ from agent.aws_trial.leftover_resources import BAKED_IMAGE_KINDS, delete_resourc
 from agent.core.lifecycle.retained_volumes import describe
 from agent.model import names
 from agent.model.commands import delete_node_command, kubectl
-from agent.model.user_messages import wrap_message
+from agent.model.messages.instructions import wrap_message
 
 
 def terminate_abandoned(session: AwsSession, cluster: str) -> None:

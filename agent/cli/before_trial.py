@@ -26,8 +26,9 @@ from agent.kube.raw_objects import list_items, read_object
 from agent.manifests import parse_node_class, parse_node_pool
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Condition, Meta, NodePool
+from agent.model.messages.quoting import printable
 from agent.model.reasons import pluralize
-from agent.model.user_messages import UserMessage, printable
+from agent.model.user_messages import UserMessage
 from agent.report.problems.missing_leader import START_DAEMON_ADVICE
 from agent.report.status.leader_status import LeaderStatus
 from agent.settings import Settings

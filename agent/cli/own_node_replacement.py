@@ -29,7 +29,8 @@ from agent.kube.errors import Conflict
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, NodeClaim
-from agent.model.user_messages import UserMessage, shell_quote
+from agent.model.messages.quoting import shell_quote
+from agent.model.user_messages import UserMessage
 from agent.report.plans import workloads_table
 
 _BLOCKERS_NEEDING_USER_ACTION: Final = frozenset(

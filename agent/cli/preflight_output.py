@@ -22,7 +22,8 @@ from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
 from agent.kube.kubeconfigs.connection import default_path
-from agent.model.user_messages import Level, UserMessage, sort_and_merge_messages, strip_command_markup
+from agent.model.messages.command_markup import strip_command_markup
+from agent.model.user_messages import Level, UserMessage, sort_and_merge_messages
 from agent.preflight.alerting import send_test
 from agent.preflight.finding import FindingSummary, NoteFinding, UntestedFinding
 from agent.report.formatting.json_output import API_VERSION, encode_indented_json

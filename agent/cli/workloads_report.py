@@ -45,9 +45,9 @@ from agent.migration.autoscaled_workloads import read_idle_workloads
 from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
 from agent.model.inputs.stored_state import StateConfigMap
+from agent.model.messages.instructions import wrap_message
 from agent.model.names import PodKey
 from agent.model.reasons import pluralize
-from agent.model.user_messages import wrap_message
 from agent.preflight.list_formatting import format_name_list
 from agent.report.formatting.json_output import API_VERSION, Json, encode_indented_json
 from agent.report.plans import low_memory_requests as low_request_text

@@ -13,10 +13,10 @@ import msgspec
 import structlog
 
 from agent.model.inputs.snapshot import Snapshot
+from agent.model.messages.quoting import shell_quote
 from agent.model.names import NAMESPACE
 from agent.model.plan import InternalError, Notice, Plan
 from agent.model.reasons import Reason
-from agent.model.user_messages import shell_quote
 from agent.report.plans import snapshot_file
 from agent.symlink_safe_open import is_owned_by_other_user
 

@@ -52,7 +52,7 @@ from agent.migration.nodeclass_import import (
 )
 from agent.migration.system_reserved import SYSTEM_RESERVED_MEMORY, with_system_reserved
 from agent.model import names
-from agent.model.user_messages import shell_quote
+from agent.model.messages.quoting import shell_quote
 
 _DEFAULT_UNNEEDED_TIME: Final = "10m"
 """The default of Cluster Autoscaler's scale-down-unneeded-time."""

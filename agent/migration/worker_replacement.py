@@ -51,9 +51,9 @@ from agent.model.actions import Action, CordonNode, EvictPod, RelabelNode, Retur
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.inputs.stored_state import StateConfigMap
 from agent.model.kubernetes import Node
+from agent.model.messages.quoting import shell_quote
 from agent.model.plan import Notice
 from agent.model.reasons import Reason
-from agent.model.user_messages import shell_quote
 from agent.snapshot.builder import build_snapshot
 from agent.snapshot.watched_kinds import CLASSES, REQUESTS, WatchedKind
 

@@ -11,7 +11,7 @@ A decision turns a ``Snapshot`` into a ``Plan``, so start with ``inputs`` and ``
 * Keys of labels, annotations, taints and tags: ``names`` and ``labels``.
 * Units: ``resources``, ``quantity``, ``durations`` and ``times``. Prices are integers, in nano-dollars (10^-9 USD) per
   hour, so that they add up exactly.
-* Text for users: ``user_messages`` and ``commands``.
+* Text for users: ``messages``, ``user_messages`` and ``commands``.
 
 Before you change a Struct:
 

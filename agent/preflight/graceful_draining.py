@@ -22,8 +22,8 @@ from agent.kube.list_objects import read_workload_snapshot
 from agent.model import names
 from agent.model.ec2 import Subnet
 from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
+from agent.model.messages.quoting import shell_quote
 from agent.model.target_groups import group_name, target_groups_in
-from agent.model.user_messages import shell_quote
 from agent.preflight.account.iam_simulation import caller_role_arn, is_allowed
 from agent.preflight.account.suggested_iam_statements import format_allow_statement
 from agent.preflight.check_context import CheckContext

@@ -22,8 +22,8 @@ from agent.manifests import ParsedNodeClass
 from agent.model import names
 from agent.model.baking import BAKED_CONDITION, NOT_BAKED_REASONS
 from agent.model.kubernetes import Condition, NodePool
+from agent.model.messages.quoting import shell_quote
 from agent.model.reasons import pluralize
-from agent.model.user_messages import shell_quote
 from agent.preflight.account.first_launch_dry_run import dry_run_finding, dry_run_launches
 from agent.preflight.account.suggested_iam_statements import baking_statements
 from agent.preflight.check_context import CheckContext

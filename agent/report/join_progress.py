@@ -15,7 +15,8 @@ from typing import Final
 
 import msgspec
 
-from agent.model.user_messages import printable, wrap_message
+from agent.model.messages.instructions import wrap_message
+from agent.model.messages.quoting import printable
 
 REDACTED: Final = "[token]"
 _BOOTSTRAP_TOKEN = re.compile(r"\b[a-z0-9]{6}\.[a-z0-9]{16}\b")

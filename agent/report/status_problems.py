@@ -13,8 +13,9 @@ from typing import Final
 
 import msgspec
 
+from agent.model.messages.quoting import shell_quote
 from agent.model.reasons import pluralize
-from agent.model.user_messages import UserMessage, shell_quote
+from agent.model.user_messages import UserMessage
 from agent.report.status_document import DaemonStatus, PendingPod, Problem, StatusDocument
 
 STUCK_SECONDS: Final = 60.0

@@ -13,7 +13,7 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodePool
-from agent.model.user_messages import shell_quote
+from agent.model.messages.quoting import shell_quote
 from agent.report.records.dry_run_totals import fixed_nodes
 
 MEASURING_PERIOD: Final = timedelta(days=1)

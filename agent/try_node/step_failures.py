@@ -17,9 +17,9 @@ import msgspec
 from agent.aws.errors import ACCOUNT_RESTRICTIONS, POLICY_ADVICE, QUOTA_CODES
 from agent.kube.raw_objects import Manifest
 from agent.model.disk_encryption import KMS_KEY_ADVICE, is_kms_key_error
+from agent.model.messages.quoting import shell_quote
 from agent.model.names import is_ecr_image
 from agent.model.reasons import pluralize
-from agent.model.user_messages import shell_quote
 from agent.report import join_progress
 from agent.try_node.peer_and_image_choice import ProbeTargets
 from agent.try_node.step_verdicts import (

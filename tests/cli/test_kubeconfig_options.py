@@ -14,7 +14,7 @@ from agent.cli.kubeconfig_options import echo
 from agent.cli.options import settings_option
 from agent.kube.kubeconfigs import connection
 from agent.kube.kubeconfigs.context import PathWithContext
-from agent.model.user_messages import shell_quote
+from agent.model.messages.quoting import shell_quote
 from tests.kube.install_server import InstallServer
 
 

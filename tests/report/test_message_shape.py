@@ -3,7 +3,9 @@
 import pytest
 
 from agent.model.commands import delete_volume_claims, kubectl
-from agent.model.user_messages import Instruction, UserMessage, quote_output, sort_and_merge_messages, wrap_message
+from agent.model.messages.instructions import Instruction, wrap_message
+from agent.model.messages.quoting import quote_output
+from agent.model.user_messages import UserMessage, sort_and_merge_messages
 
 
 def test_a_line_becomes_a_title_sentences_and_commands() -> None:

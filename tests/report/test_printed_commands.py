@@ -16,7 +16,8 @@ import pytest
 import agent
 from agent.cli import root
 from agent.model import names
-from agent.model.user_messages import UserMessage, shell_quote
+from agent.model.messages.quoting import shell_quote
+from agent.model.user_messages import UserMessage
 
 PROGRAM = r"(?:kubectl|joinery|systemctl|journalctl|aws|terraform) [a-z-]"
 QUOTED, UNQUOTED = "name", "unquoted-value"

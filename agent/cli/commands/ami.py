@@ -38,9 +38,9 @@ from agent.kube.errors import KubeError, NotFound
 from agent.kube.raw_objects import list_items
 from agent.manifests import ParsedNodeClass, parse_node_class
 from agent.model.ec2 import Image
+from agent.model.messages.quoting import printable
 from agent.model.names import NODECLASS, NODEPOOL
 from agent.model.reasons import pluralize
-from agent.model.user_messages import printable
 from agent.settings import SettingsError, load
 
 _FULL_VERSION: Final = re.compile(r"v?\d+\.\d+\.\d+")

@@ -28,7 +28,7 @@ from agent.manifests import ParsedNodeClass, parse_node_class
 from agent.model import names
 from agent.model.baking import BAKED_CONDITION, BASE_IMAGE, IN_PROGRESS_REASONS, BakeRecord, read_bake_records
 from agent.model.kubernetes import Condition
-from agent.model.user_messages import shell_quote
+from agent.model.messages.quoting import shell_quote
 from agent.report.problems.missing_leader import START_DAEMON_ADVICE, read_no_leader_message
 
 POLL_SECONDS: Final = 1.0

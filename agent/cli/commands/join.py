@@ -32,7 +32,7 @@ from agent.kube.errors import KubeError
 from agent.manifests.kinds.shared_conversions import format_validation_errors
 from agent.manifests.ssh_join_options import FixedNode
 from agent.manifests.validation.validator import validate_manifest
-from agent.model.user_messages import shell_quote
+from agent.model.messages.quoting import shell_quote
 from agent.settings import Settings, SettingsError, load
 from agent.ssh.connection import SshAddress, SshConnection
 from agent.ssh.errors import SshError

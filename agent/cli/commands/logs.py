@@ -23,7 +23,8 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.kube.raw_objects import list_items, uid_of_cluster
-from agent.model.user_messages import printable, shell_quote, wrap_message
+from agent.model.messages.instructions import wrap_message
+from agent.model.messages.quoting import printable, shell_quote
 from agent.report.join_progress import parse_console_output, redact_bootstrap_tokens
 from agent.settings import SettingsError
 from agent.ssh.connection import SshAddress, SshConnection

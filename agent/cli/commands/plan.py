@@ -22,9 +22,9 @@ from agent.cli.options import parse_object_references
 from agent.cli.planning import plan_options
 from agent.cli.planning.plan_options import PlanInput
 from agent.model.inputs.snapshot import Snapshot
+from agent.model.messages.quoting import shell_quote
 from agent.model.plan import Plan
 from agent.model.reasons import describe_os_error
-from agent.model.user_messages import shell_quote
 from agent.report.formatting.json_output import encode_indented_json
 from agent.report.plans import plan_json, plan_text, snapshot_file
 

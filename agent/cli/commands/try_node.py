@@ -51,8 +51,10 @@ from agent.model.actions import Launch
 from agent.model.durations import parse_duration_or_none
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodePool
+from agent.model.messages.instructions import wrap_message
+from agent.model.messages.quoting import printable
 from agent.model.reasons import describe_os_error, format_duration
-from agent.model.user_messages import UserMessage, printable, wrap_message
+from agent.model.user_messages import UserMessage
 from agent.report import join_progress
 from agent.report.formatting.json_output import API_VERSION, encode_indented_json
 from agent.report.join_progress import redact_bootstrap_tokens

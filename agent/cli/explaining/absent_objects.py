@@ -12,8 +12,8 @@ import click
 from agent.cli.explaining.present import Absent, Explanation
 from agent.cli.explaining.target import TARGET_FORMS, Kind
 from agent.model.inputs.snapshot import Snapshot
+from agent.model.messages.quoting import printable
 from agent.model.reasons import pluralize
-from agent.model.user_messages import printable
 from agent.report.formatting.json_output import API_VERSION, encode_indented_json
 from agent.report.records.object_history import RecordedHistory, describe_gap
 

@@ -18,7 +18,7 @@ from agent.cli.printing import print_note, terminal_width
 from agent.core.disruption.effects_on_pods import workload_name
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.snapshot import Snapshot
-from agent.model.user_messages import shell_quote
+from agent.model.messages.quoting import shell_quote
 from agent.report.plans import explain as rendered
 from agent.report.records.object_history import ObjectHistory, RecordedHistory
 from agent.report.serving.status_client import DaemonUnreachable

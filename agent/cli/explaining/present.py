@@ -25,10 +25,10 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
+from agent.model.messages.quoting import printable
 from agent.model.names import PodKey
 from agent.model.plan import Plan
 from agent.model.reasons import pluralize
-from agent.model.user_messages import printable
 from agent.report.plans import explain as rendered
 from agent.report.plans.explain import node_json, node_text
 

@@ -35,8 +35,8 @@ from agent.migration.system_differences import (
     read_worker_software,
 )
 from agent.model import names
+from agent.model.messages.quoting import shell_quote
 from agent.model.plan import Plan
-from agent.model.user_messages import shell_quote
 from agent.report.costs.advice import CostAdvice, SavingStep
 from agent.report.costs.cost_report import CostReport
 from agent.report.costs.fixed_worker_comparison import fixed_prices

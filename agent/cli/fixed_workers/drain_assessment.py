@@ -27,9 +27,10 @@ from agent.migration.workers_used_as_servers import read_address_uses
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
+from agent.model.messages.instructions import Instruction, split_into_instructions
 from agent.model.plan import Plan
 from agent.model.reasons import pluralize
-from agent.model.user_messages import Instruction, UserMessage, split_into_instructions
+from agent.model.user_messages import UserMessage
 from agent.report.costs.shared_phrases import format_monthly
 from agent.report.status.document_builder import build_status_document
 from agent.report.status_document import StatusDocument

@@ -38,8 +38,10 @@ from agent.migration.worker_import import import_workers
 from agent.migration.worker_inventory import read_worker_inventory
 from agent.migration.worker_traits import record_traits
 from agent.model import names
+from agent.model.messages.instructions import Instruction, wrap_message
+from agent.model.messages.quoting import shell_quote
 from agent.model.reasons import pluralize
-from agent.model.user_messages import Instruction, UserMessage, shell_quote, wrap_message
+from agent.model.user_messages import UserMessage
 from agent.preflight.new_nodes.changed_workers import find_outdated_pools
 from agent.preflight.unapplied_manifests import ClusterWithManifests, stored_manifests
 from agent.settings import Settings, SettingsError, parse

@@ -18,8 +18,8 @@ from agent.migration.worker_replacement import DrainHalted, WorkerReplacement
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
+from agent.model.messages.quoting import shell_quote
 from agent.model.reasons import pluralize
-from agent.model.user_messages import shell_quote
 from agent.report.costs.fixed_worker_comparison import summarize_launches
 from agent.report.costs.shared_phrases import format_monthly
 from agent.report.problems import missing_leader

@@ -27,8 +27,8 @@ from agent.migration.worker_termination_commands import removal_commands
 from agent.model.commands import Command
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
+from agent.model.messages.instructions import wrap_message
 from agent.model.reasons import pluralize
-from agent.model.user_messages import wrap_message
 from agent.report.costs.fixed_worker_comparison import format_comparison
 from agent.report.plans.plan_notes import burstable_notes
 from agent.report.status.pending_pods import describe_scheduling_failure

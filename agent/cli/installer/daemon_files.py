@@ -27,7 +27,7 @@ from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.kube.installation.install import InstallError
 from agent.kube.raw_objects import uid_of_cluster
-from agent.model.user_messages import quote_output
+from agent.model.messages.quoting import quote_output
 from agent.report.records import demand_record, history_record
 from agent.report.records.jsonl_file import ROTATED_SUFFIX
 from agent.settings import DEFAULT_PATH, Settings, SettingsError, parse, parse_document, read_document

@@ -25,8 +25,8 @@ from agent.kube.raw_objects import Manifest
 from agent.manifests.yaml_writer import dump_manifest
 from agent.migration.iam_scripts import as_shell, as_terraform
 from agent.model import names
+from agent.model.messages.quoting import shell_quote
 from agent.model.reasons import pluralize
-from agent.model.user_messages import shell_quote
 
 _CHECKSUM_PREFIX: Final = "# `joinery install` updates this file, unless it was edited: "
 """Users' files contain this text. If it changed, they would all count as edited, and never be updated again."""

@@ -37,8 +37,8 @@ from agent.core.state.cluster import ClusterState
 from agent.core.state.host_path_directories import has_host_path_data
 from agent.model import names
 from agent.model.kubernetes import Pod, Service, Workload
+from agent.model.messages.quoting import shell_quote
 from agent.model.plan import ColocationNote
-from agent.model.user_messages import shell_quote
 
 _MAX_WORKLOADS: Final = 50
 """How many workloads are examined. This bounds the work, and the size of the status, in a large cluster."""

@@ -34,8 +34,8 @@ from agent.core.state.disruption_policies import DELETED
 from agent.model import names
 from agent.model.commands import annotate, delete_pod, mark_node_disposable
 from agent.model.kubernetes import Pod, PodDisruptionBudget
+from agent.model.messages.quoting import quote_output, shell_quote
 from agent.model.scheduling_constraints import PodCount
-from agent.model.user_messages import quote_output, shell_quote
 
 
 def blockers_in_pods(cluster: ClusterState, drain: Drain, unblocked_pods: Sequence[Pod]) -> Iterator[DrainBlocker]:

@@ -21,7 +21,7 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.commands import allow_eviction
 from agent.model.kubernetes import Pod
-from agent.model.user_messages import shell_quote
+from agent.model.messages.quoting import shell_quote
 from agent.model.volumes import PersistentVolume
 
 GRACE_AFTER_DEADLINE: Final = timedelta(minutes=2)

@@ -22,9 +22,9 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, NodeClaim, Pod
+from agent.model.messages.quoting import shell_quote
 from agent.model.names import PodKey
 from agent.model.plan import Plan
-from agent.model.user_messages import shell_quote
 
 
 class NodeExplanation(msgspec.Struct, frozen=True):

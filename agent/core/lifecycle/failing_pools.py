@@ -31,8 +31,8 @@ from agent.model import names
 from agent.model.ec2 import NodeClass
 from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import NodeClaim, NodePool
+from agent.model.messages.quoting import shell_quote
 from agent.model.reasons import Reason
-from agent.model.user_messages import shell_quote
 
 _KIND = BackoffKind.FAILING_POOL
 

@@ -17,10 +17,10 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.baking import base_image_of
 from agent.model.kubernetes import Node, NodePool
+from agent.model.messages.quoting import shell_quote
 from agent.model.names import PoolName
 from agent.model.plan import Notice
 from agent.model.reasons import Reason
-from agent.model.user_messages import shell_quote
 
 _VERSION: Final = re.compile(r"v?(\d{1,9})\.(\d{1,9})(?:\.(\d{1,9}))?")
 

@@ -15,9 +15,9 @@ from agent.core.state.cluster import ClusterState, object_ref, pool_and_class_ge
 from agent.model import names
 from agent.model.actions import Action, SetProtectedMode
 from agent.model.kubernetes import NodePool
+from agent.model.messages.quoting import shell_quote
 from agent.model.names import PoolName
 from agent.model.reasons import Reason
-from agent.model.user_messages import shell_quote
 
 JOIN_FAILURES_UNTIL_PROTECTED: Final = 10
 """How many joins must fail in a row before a pool enters protected mode."""

@@ -12,10 +12,10 @@ from agent.model import names
 from agent.model.commands import aws
 from agent.model.ec2 import RetainedVolume
 from agent.model.inputs.snapshot import Snapshot
+from agent.model.messages.quoting import shell_quote
 from agent.model.plan import Notice
 from agent.model.reasons import Reason, pluralize
 from agent.model.times import HOURS_PER_MONTH
-from agent.model.user_messages import shell_quote
 
 MAX_VOLUME_NOTICES: Final = 10
 """How many volumes get a warning of their own. With ``deleteOnTermination: false``, every node leaves one behind."""

@@ -12,8 +12,8 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from agent.model.kubernetes import CertificateRequest, Node, Pod
+from agent.model.messages.quoting import shell_quote
 from agent.model.names import NodeName, PodKey
-from agent.model.user_messages import shell_quote
 
 _FIRST_METRICS_TIMEOUT: Final = timedelta(minutes=5)
 """How long a node that has become ready may lack metrics. They take two scrapes, by default a minute apart."""

@@ -38,6 +38,7 @@ from agent.model import names
 from agent.model.devices import DEVICE_CLASS_RESOURCE_PREFIX
 from agent.model.ec2 import FILE_SYSTEM_PERCENT, SYSTEM_MEMORY_MIB, InstanceType
 from agent.model.kubernetes import NodePool
+from agent.model.messages.quoting import shell_quote
 from agent.model.names import PoolName
 from agent.model.quantity import format_amount, format_rounded
 from agent.model.reasons import Reason, pluralize
@@ -51,7 +52,6 @@ from agent.model.resources import (
     TOO_MANY_DEVICES_PREFIX,
     Resources,
 )
-from agent.model.user_messages import shell_quote
 
 NODE_NAME_LABEL: Final = re.compile(r"/(hostname|node|nodename|nodeid)$")
 """Matches the labels by which storage drivers tie a volume to one node."""

@@ -47,8 +47,8 @@ from agent.manifests.userdata_checks.cloud_init import pack_user_data
 from agent.model import names
 from agent.model.ec2 import CapacityType, FleetOverride, KubeletSettings, LaunchRequest, NodeClass
 from agent.model.kubernetes import NodePool
+from agent.model.messages.quoting import shell_quote
 from agent.model.names import ClassName, InstanceTypeName
-from agent.model.user_messages import shell_quote
 from agent.preflight.account.suggested_iam_statements import fix_for
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, Level, UntestedFinding

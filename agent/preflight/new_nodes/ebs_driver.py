@@ -16,7 +16,7 @@ from agent.kube import api_paths
 from agent.kube.raw_objects import Manifest
 from agent.model import names
 from agent.model.commands import add_labels
-from agent.model.user_messages import shell_quote
+from agent.model.messages.quoting import shell_quote
 from agent.preflight.account.iam_roles import describe_imds_exposure
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding

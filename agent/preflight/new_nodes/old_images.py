@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from agent.aws.images import ImageFinder
-from agent.model.user_messages import shell_quote
+from agent.model.messages.quoting import shell_quote
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, FindingSummary
 from agent.preflight.list_formatting import format_node_classes

@@ -12,7 +12,7 @@ from agent.kube import api_paths
 from agent.manifests import EC2NodeClassSpec
 from agent.manifests.userdata_checks.ami_families import BY_NAME
 from agent.manifests.userdata_checks.cloud_init import whole_text
-from agent.model.user_messages import shell_quote
+from agent.model.messages.quoting import shell_quote
 from agent.preflight.check_context import CheckContext
 from agent.preflight.finding import Finding, Level
 from agent.preflight.list_formatting import format_node_classes

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from agent.core.forecast.fixed_workers.cost_reduction_steps import OPEN_HOURS_PER_WEEK
+from agent.model.messages.quoting import shell_quote
 from agent.model.reasons import pluralize
-from agent.model.user_messages import shell_quote
 from agent.report.costs import effect_of_commitments_text
 from agent.report.costs.advice import (
     ADDRESSES,

@@ -41,8 +41,8 @@ from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
+from agent.model.messages.quoting import shell_quote
 from agent.model.reasons import pluralize
-from agent.model.user_messages import shell_quote
 from agent.report.costs.shared_phrases import format_monthly
 from agent.report.formatting.json_output import Json, nano_usd_to_dollars
 

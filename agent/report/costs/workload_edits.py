@@ -24,8 +24,8 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.commands import Command
 from agent.model.inputs.snapshot import Snapshot
+from agent.model.messages.instructions import wrap_message
 from agent.model.reasons import pluralize
-from agent.model.user_messages import wrap_message
 from agent.report.costs.deploying_tools import detect_deploying_tool
 from agent.report.costs.shared_phrases import WIDTH
 from agent.snapshot.services_and_controllers import is_metrics_port

@@ -17,8 +17,10 @@ from agent.core.disruption.effects_on_pods import MoveEffect, PodOutcome
 from agent.core.draining.workloads.downtime_causes import DowntimeCause
 from agent.core.draining.workloads.pod_storage import DataLocation
 from agent.core.forecast.effects_on_workloads import WorkloadAssessment
+from agent.model.messages.command_markup import strip_command_markup
+from agent.model.messages.instructions import wrap_message
+from agent.model.messages.quoting import printable
 from agent.model.names import DO_NOT_DISRUPT
-from agent.model.user_messages import printable, strip_command_markup, wrap_message
 from agent.report.formatting.columns import COLUMN_GAP, align_columns
 from agent.report.formatting.json_output import Json
 

@@ -15,8 +15,8 @@ from agent.model import names
 from agent.model.commands import protect_nodes
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node
+from agent.model.messages.quoting import shell_quote
 from agent.model.reasons import pluralize
-from agent.model.user_messages import shell_quote
 from agent.report.status_document import HOURS_PER_MONTH, FleetNode, Problem
 
 ROLLBACK_PERIOD: Final = timedelta(days=2)

@@ -17,10 +17,10 @@ from agent.core.state.kubelet_evictions import EVICTION_SERIES_WINDOW, is_for_me
 from agent.model import names
 from agent.model.inputs.memory_usage import KubeletEviction
 from agent.model.kubernetes import Node, Pod
+from agent.model.messages.quoting import quote_output, shell_quote
 from agent.model.plan import Plan
 from agent.model.reasons import pluralize
 from agent.model.scheduling_constraints import single_required_value
-from agent.model.user_messages import quote_output, shell_quote
 from agent.report.formatting.money_and_units import format_clock_time
 from agent.report.problems.node_problem_parts import build_node_problem, daemonset_name, format_node_and_others
 from agent.report.problems.out_of_memory import find_out_of_memory_problems

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 from agent.core.memory_usage.nodes_without_metrics import describe_missing_metrics, explain_missing_metrics
 from agent.model.kubernetes import CertificateRequest
-from agent.model.user_messages import quote_output
+from agent.model.messages.quoting import quote_output
 from agent.report.status_document import Problem
 
 

@@ -22,10 +22,10 @@ from agent.core.state.backoffs import BackoffKind, of_kind
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Condition, NodeClaim, NodePool
+from agent.model.messages.quoting import quote_output, shell_quote
 from agent.model.names import ClaimName
 from agent.model.plan import Plan
 from agent.model.reasons import format_duration
-from agent.model.user_messages import quote_output, shell_quote
 from agent.report.formatting.money_and_units import format_clock_time
 from agent.report.problems.node_problem_parts import describe_failing_daemonset, pool_name_of_node
 from agent.report.problems.titles_and_topics import launch_rejected_problem, new_nodes_topic, titled_problem

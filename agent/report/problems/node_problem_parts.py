@@ -10,8 +10,8 @@ from agent.core.state.cluster import ClusterState
 from agent.core.state.failing_pods import describe_pod_failure, has_start_error
 from agent.core.state.pod_owners import top_owner
 from agent.model.kubernetes import Node, Pod
+from agent.model.messages.quoting import quote_output
 from agent.model.reasons import pluralize
-from agent.model.user_messages import quote_output
 from agent.report.status_document import Problem
 
 PODS_CANNOT_START_CODE: Final = "PodsCannotStart"

@@ -20,8 +20,8 @@ from agent.core.state.cluster import ClusterState
 from agent.core.state.failing_pods import describe_pod_failure, has_start_error, is_crash_looping, is_stably_ready
 from agent.core.state.pod_owners import TopOwner, revision_of, top_owner
 from agent.model.kubernetes import Node, Pod
+from agent.model.messages.quoting import quote_output, shell_quote
 from agent.model.plan import Plan
-from agent.model.user_messages import quote_output, shell_quote
 from agent.report.problems.node_problem_parts import (
     build_node_problem,
     describe_failing_daemonset,

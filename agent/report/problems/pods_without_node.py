@@ -17,10 +17,10 @@ from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.commands import advise_editing_manifest
 from agent.model.kubernetes import Pod
+from agent.model.messages.quoting import shell_quote
 from agent.model.names import ClaimName, PodKey
 from agent.model.plan import Plan
 from agent.model.reasons import Reason, pluralize
-from agent.model.user_messages import shell_quote
 from agent.report.formatting.money_and_units import format_first_and_count
 from agent.report.problems.drained_workers_still_running import (
     MAX_NODES_IN_COMMAND,

@@ -27,9 +27,9 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.commands import delete_node_command
 from agent.model.kubernetes import Node, NodeClaim, Pod
+from agent.model.messages.quoting import shell_quote
 from agent.model.plan import Plan
 from agent.model.reasons import format_duration, pluralize
-from agent.model.user_messages import shell_quote
 from agent.report.formatting.money_and_units import format_clock_time
 from agent.report.problems.node_problem_parts import build_node_problem, format_node_and_others, pool_name_of_node
 from agent.report.status_document import Problem

@@ -11,7 +11,7 @@ import yaml
 
 from agent import __version__
 from agent.model import names
-from agent.model.user_messages import COMMAND_START_PATTERN
+from agent.model.messages.command_markup import COMMAND_START_PATTERN
 from agent.sim.daemon_process import JOINERY_COMMAND
 from agent.sim.sandbox import Sandbox, create_objects, default_fixed_instances
 from tests.docs.pages import ROOT, Page

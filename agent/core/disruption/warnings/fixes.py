@@ -11,9 +11,9 @@ from agent.core.scheduling.eviction_rules import find_pdbs_of
 from agent.core.state.cluster import ClusterState
 from agent.model.commands import allow_eviction, delete_node_command, protect_nodes
 from agent.model.kubernetes import PodDisruptionBudget
+from agent.model.messages.quoting import shell_quote
 from agent.model.plan import Notice
 from agent.model.reasons import BlockedNode, Reason, ReasonCode
-from agent.model.user_messages import shell_quote
 
 
 def describe_with_fix(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> str:

@@ -19,9 +19,9 @@ from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocke
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.observations import BlockedSavings
+from agent.model.messages.quoting import shell_quote
 from agent.model.plan import Notice
 from agent.model.reasons import Reason, format_monthly_price, pluralize
-from agent.model.user_messages import shell_quote
 
 _MAX_NODES_IN_COMMAND: Final = 5
 _MAX_NODES_ANALYZED: Final = 100

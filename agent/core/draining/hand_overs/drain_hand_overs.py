@@ -33,8 +33,8 @@ from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import CLOSED
 from agent.model.actions import DeletePod, HandOverPod, ReturnPod
 from agent.model.kubernetes import Pod, Workload
+from agent.model.messages.quoting import shell_quote
 from agent.model.reasons import Reason
-from agent.model.user_messages import shell_quote
 
 
 class _Evict(msgspec.Struct, frozen=True):

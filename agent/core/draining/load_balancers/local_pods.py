@@ -20,8 +20,8 @@ from agent.core.draining.workloads.workload_recovery import last_change
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Node, Pod
+from agent.model.messages.quoting import shell_quote
 from agent.model.target_groups import group_name
-from agent.model.user_messages import shell_quote
 
 
 def eviction_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:

@@ -24,8 +24,8 @@ from agent.model import names
 from agent.model.actions import Action, RelabelNode, StampClaim
 from agent.model.commands import annotate
 from agent.model.kubernetes import Node, NodeClaim
+from agent.model.messages.quoting import shell_quote
 from agent.model.reasons import Reason
-from agent.model.user_messages import shell_quote
 
 MIN_EMPTY_TIME: Final = timedelta(minutes=15)
 """How long the old node must be empty before it loses its protection. Its pod may only be restarting."""

@@ -20,10 +20,10 @@ from agent.core.state.failing_pods import has_start_error
 from agent.model import names
 from agent.model.actions import Action, EvictPod
 from agent.model.kubernetes import Node
+from agent.model.messages.quoting import quote_output
 from agent.model.names import ClaimName
 from agent.model.reasons import Reason
 from agent.model.times import rfc3339
-from agent.model.user_messages import quote_output
 
 
 def rollback_actions(cluster: ClusterState, changed_claims: Collection[str]) -> Iterator[Action]:

@@ -24,9 +24,9 @@ from agent.core.draining.workloads.service_endpoints import target_groups_of
 from agent.core.draining.workloads.tied_pods import why_tied_together
 from agent.core.draining.workloads.workload_replicas import replicas_of, workload_of
 from agent.core.state.cluster import ClusterState
+from agent.model.messages.quoting import shell_quote
 from agent.model.names import PodKey
 from agent.model.target_groups import group_name
-from agent.model.user_messages import shell_quote
 
 MAX_UNAVAILABLE_DIVISOR: Final = 4
 """One in this many replicas may be unavailable, and at least one."""

@@ -15,7 +15,7 @@ from agent.model.actions import Launch
 from agent.model.burstable import has_unknown_credits, t2_baseline_percent
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, Pod
-from agent.model.user_messages import shell_quote
+from agent.model.messages.quoting import shell_quote
 
 _SPOT_DESCRIPTION: Final = "a spot instance, which EC2 can reclaim at any time"
 _T2_DESCRIPTION: Final = "a T2 instance, which EC2 slows down once its CPU credits are spent"

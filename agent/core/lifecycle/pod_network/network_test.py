@@ -32,9 +32,9 @@ from agent.core.state.failing_pods import has_start_error
 from agent.model import names
 from agent.model.actions import RelabelNode
 from agent.model.kubernetes import Node, NodeClaim, Pod
+from agent.model.messages.quoting import shell_quote
 from agent.model.plan import Notice
 from agent.model.reasons import Reason
-from agent.model.user_messages import shell_quote
 
 FAILURE_CODE: Final = "NetworkTestFails"
 """The reason code for a node that fails the test."""
