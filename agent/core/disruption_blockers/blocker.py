@@ -1,5 +1,7 @@
 """Defines ``DisruptionBlocker``, which says what blocks the disruption of a node, and until when.
 
+It also has the wording that the messages of several blockers share: ``ALSO_BLOCKED_BY`` and ``format_time``.
+
 A *node pod* is one that an operator or a storage driver runs for its node, such as Longhorn's instance manager.
 """
 
@@ -18,7 +20,7 @@ ALSO_BLOCKED_BY: Final = "something else also blocks removal"
 class BlockerKind(StrEnum):
     """The kind of a blocker. Code must decide by this, and never by the blocker's message.
 
-    Plans carry the values as strings (``BlockedNode.kind``). Add a new kind to the two sets below if they apply to it.
+    Plans carry the values as strings (``BlockedNode.kind``). Add a new kind to the sets below if they apply to it.
     """
 
     ANNOTATION = "Annotation"
@@ -81,6 +83,8 @@ START_DELAYING_KINDS: Final = frozenset(
     }
 )
 """The kinds that only delay the start of a disruption, and do not cancel one that has begun."""
+PDB_KINDS: Final = frozenset({BlockerKind.PDB, BlockerKind.NODE_POD_PDB})
+"""The kinds that come from a PodDisruptionBudget (PDB), whose end nobody can foresee."""
 
 
 class DisruptionBlocker(msgspec.Struct, frozen=True):
@@ -99,7 +103,7 @@ class DisruptionBlocker(msgspec.Struct, frozen=True):
     @property
     def is_temporary(self) -> bool:
         """Whether it is sure to end at ``until``. A PDB is only checked again at that time."""
-        return self.until is not None and self.kind not in {BlockerKind.PDB, BlockerKind.NODE_POD_PDB}
+        return self.until is not None and self.kind not in PDB_KINDS
 
     def as_blocked_node(self, node: str, reason: ReasonCode) -> BlockedNode:
         """Return this blocker as an entry for the plan's list of blocked nodes."""

@@ -22,14 +22,15 @@ def with_pdb_status(pdb: PodDisruptionBudget, pods: Iterable[Pod]) -> PodDisrupt
     healthy_count = sum(pod.ready and pod.meta.deleted_at is None for pod in expected_pods)
     desired_healthy = _desired_healthy(pdb, len(expected_pods))
 
-    if not expected_pods or desired_healthy is None or healthy_count < desired_healthy:
-        return msgspec.structs.replace(pdb, disruptions_allowed=0, is_met=False, is_counted=True)
+    if not expected_pods or desired_healthy is None:
+        allowed_count = 0
+        may_evict_unhealthy_pods = False
+    else:
+        allowed_count = max(0, healthy_count - desired_healthy)
+        may_evict_unhealthy_pods = healthy_count >= desired_healthy > 0  # the Eviction API's own test
+    # ``is_counted`` says that the PDB has a status.
     return msgspec.structs.replace(
-        pdb,
-        disruptions_allowed=healthy_count - desired_healthy,
-        # The Eviction API lets unhealthy pods go if the PDB is met, but only if it requires at least one healthy pod.
-        is_met=bool(desired_healthy),
-        is_counted=True,
+        pdb, disruptions_allowed=allowed_count, is_met=may_evict_unhealthy_pods, is_counted=True
     )
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import Final
 
-from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
+from agent.core.disruption_blockers.blocker import PDB_KINDS, BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.failing_replacement_pods import stalled_move_warnings
 from agent.core.draining.workloads.workload_replicas import replicas_of
@@ -26,7 +26,6 @@ KINDS_NEEDING_USER: Final = frozenset(
     }
 )
 """The kinds of blockers that never end by themselves."""
-PDB_KINDS: Final = frozenset({BlockerKind.PDB, BlockerKind.NODE_POD_PDB})
 
 POD_STARTUP_TIME: Final = timedelta(minutes=30)
 """An unready pod that is younger than this is *unsettled*: it may still become ready, and so end a blocker.

@@ -58,9 +58,9 @@ def _waste_warning(
         )
     if not CAUSES_WITH_PRINTED_EDITS.isdisjoint(workloads.by_cause):
         parts.append(f"to print the edits: `{PRINT_EDITS_COMMAND}`")
-    # Some blockers are not in the list of workloads, such as a volume that no pod uses. Show the worst node's.
+    # Of the blockers that the list of workloads leaves out, show the worst node's.
     for candidate, blocker in blocked_nodes:
-        if blocker.cause is None or blocker.kind is BlockerKind.WORK:
+        if not _is_listed_as_workload(blocker):
             parts.append(f"node {candidate.node.name} is not removed: {blocker.message}")
             break
 
@@ -78,3 +78,11 @@ def _waste_warning(
 
     reason = Reason("NodeKept", "; ".join(parts), quoted=Reason(UnderutilizationMethod.reason, title))
     return Notice("NodePool", pool.name, reason, uid=pool.meta.uid, wasted_nano_usd=wasted_per_hour)
+
+
+def _is_listed_as_workload(blocker: DisruptionBlocker) -> bool:
+    """Return whether ``find_blocking_workloads`` covers the blocker. It lists the pods that would stay forever.
+
+    So it leaves out what no pod causes, such as a volume that no pod uses, and pods that only have to finish.
+    """
+    return blocker.cause is not None and blocker.kind is not BlockerKind.WORK

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from datetime import UTC
 
 from agent.core.disruption.methods.closed_hours import ClosedHoursMethod
-from agent.core.disruption.warnings.blocker_endings import KINDS_NEEDING_USER, LONG_WEEKEND, PDB_KINDS, may_pdb_recover
+from agent.core.disruption.warnings.blocker_endings import KINDS_NEEDING_USER, LONG_WEEKEND, may_pdb_recover
 from agent.core.disruption.warnings.fixes import describe_with_fix
-from agent.core.disruption_blockers.blocker import BlockerKind
+from agent.core.disruption_blockers.blocker import PDB_KINDS, BlockerKind
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG, may_never_finish
 from agent.core.state import backoffs
@@ -41,9 +41,7 @@ def _is_urgent(cluster: ClusterState, candidate: Candidate, entry: BlockedNode) 
     """Return whether the user should know about this blocker at once."""
     now = cluster.snapshot.now
     if entry.reason == ClosedHoursMethod.reason and entry.kind in {BlockerKind.PDB, BlockerKind.NO_TARGET_NODE}:
-        # The node runs until its pool opens again. That is only worth a warning if the pool is closed for long.
-        opens_at = launches_resume_at(candidate.pool, now) or now
-        return opens_at - now > LONG_WEEKEND and not may_pdb_recover(cluster, entry.blocker)
+        return _runs_through_long_closure(cluster, candidate, entry)
 
     policy = policy_of(entry.reason)
     if not policy.warns_immediately:
@@ -62,3 +60,12 @@ def _is_urgent(cluster: ClusterState, candidate: Candidate, entry: BlockedNode) 
         is_deadline_near = entry.until is not None and entry.until - now < BLOCKED_TOO_LONG
         return is_deadline_near or may_never_finish(candidate.pods_to_wait_for, now)
     return entry.kind == BlockerKind.PROTECTED_POD
+
+
+def _runs_through_long_closure(cluster: ClusterState, candidate: Candidate, entry: BlockedNode) -> bool:
+    """Return whether the blocker keeps the node of a closed pool running for long enough to be worth a warning."""
+    now = cluster.snapshot.now
+    opens_at = launches_resume_at(candidate.pool, now)  # None if the pool is open, or about to open
+    is_closed_for_long = opens_at is not None and opens_at - now > LONG_WEEKEND
+    # A blocker that names no PodDisruptionBudget is taken to last.
+    return is_closed_for_long and not may_pdb_recover(cluster, entry.blocker)

@@ -2,6 +2,9 @@
 
 Each ``blocked_by_…`` function returns a blocker, or None if it does not block the node. ``blocking_rules.RULES`` says
 to which reasons for disruption it applies.
+
+Two rules wait for some time after ``Candidate.idle_since``, the node's last pod event. A caller skips both waits by
+leaving that time out.
 """
 
 from datetime import timedelta
@@ -134,7 +137,7 @@ def blocked_by_consolidate_after(cluster: ClusterState, candidate: Candidate) ->
         message = f"NodePool {pool.name} has consolidateAfter: Never"
         return DisruptionBlocker(f"NodePool {pool.name}", message, BlockerKind.CONSOLIDATE_AFTER)
     if candidate.idle_since is None:
-        return None  # callers of ``as_candidate`` skip this wait by leaving the time out
+        return None  # the caller skips this wait
 
     now = cluster.snapshot.now
     until = candidate.idle_since + timedelta(seconds=pool.consolidate_after_seconds)
@@ -151,8 +154,10 @@ def blocked_by_cordon(cluster: ClusterState, candidate: Candidate) -> Disruption
     kured drains a node to reboot it. If the node never comes back, kured keeps its lock and reboots no other.
     """
     node = candidate.node
-    if not is_cordoned_by_other(node, candidate.claim) or candidate.idle_since is None:
+    if not is_cordoned_by_other(node, candidate.claim):
         return None
+    if candidate.idle_since is None:
+        return None  # the caller skips this wait
     now = cluster.snapshot.now
     until = candidate.idle_since + _REBOOT_TIMEOUT
     if now >= until:

@@ -3,7 +3,8 @@
 Each ``blocked_by_…`` function returns a blocker, or None if it does not block the node. ``blocking_rules.RULES`` says
 to which reasons for disruption it applies.
 
-In a *hand-over*, Joinery starts a pod's replacement before it evicts the pod.
+In a *hand-over*, Joinery starts a pod's replacement before it evicts the pod. In a *switchover*, it cordons a node so
+that an operator moves its primary away and lifts its PDB.
 """
 
 from datetime import datetime, timedelta
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker, format_time
 from agent.core.disruption_blockers.candidates import Candidate, all_pods_of
 from agent.core.disruption_blockers.recently_moved_pods import movable_again_at
+from agent.core.disruption_blockers.switchovers import failed_switchover_of
 from agent.core.disruption_blockers.unmovable_pods import first_bare_pod
 from agent.core.draining.delay_warnings import describe_unfinished_work, endless_work_advice
 from agent.core.draining.eviction_order import STUCK_AFTER, must_stop_before_termination
@@ -75,11 +77,7 @@ def blocked_by_pdb(cluster: ClusterState, candidate: Candidate) -> DisruptionBlo
 
 
 def pdb_blocker_of(cluster: ClusterState, candidate: Candidate, pod: Pod) -> DisruptionBlocker | None:
-    """Return a blocker if a PDB would reject this pod's eviction, else None.
-
-    Its ``until`` is set only after a failed switchover, which is a cordon that was meant to make an operator lift the
-    PDB. That is when the back-off ends, and not the PDB.
-    """
+    """Return a blocker if a PDB would reject this pod's eviction, else None."""
     if not is_active(pod):
         return None
     created_at = pod.meta.created_at
@@ -96,12 +94,11 @@ def pdb_blocker_of(cluster: ClusterState, candidate: Candidate, pod: Pod) -> Dis
         message = f"pod {pod.key} has several PodDisruptionBudgets ({all_names}), so it cannot be evicted"
     else:
         message = f"{pdb_name} does not allow pod {pod.key} to be evicted"
-    failed_switchover = backoffs.find_active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name)
+    failed_switchover = failed_switchover_of(cluster, candidate)
     if failed_switchover is None:
         return DisruptionBlocker(pdb_name, message, BlockerKind.PDB)
-    return DisruptionBlocker(
-        pdb_name, f"{message}; {failed_switchover.reason}", BlockerKind.PDB, failed_switchover.until
-    )
+    next_switchover_at = failed_switchover.until  # the PDB does not end then, but is worth checking again
+    return DisruptionBlocker(pdb_name, f"{message}; {failed_switchover.reason}", BlockerKind.PDB, next_switchover_at)
 
 
 def blocked_by_protected_pod_or_pdb(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
