@@ -27,7 +27,7 @@ def with_pdb_status(pdb: PodDisruptionBudget, pods: Iterable[Pod]) -> PodDisrupt
         may_evict_unhealthy_pods = False
     else:
         allowed_count = max(0, healthy_count - desired_healthy)
-        may_evict_unhealthy_pods = healthy_count >= desired_healthy > 0  # the Eviction API's own test
+        may_evict_unhealthy_pods = desired_healthy != 0 and healthy_count >= desired_healthy  # the Eviction API's test
     # ``is_counted`` says that the PDB has a status.
     return msgspec.structs.replace(
         pdb, disruptions_allowed=allowed_count, is_met=may_evict_unhealthy_pods, is_counted=True
