@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from agent.core.provisioning.unschedulable_reasons import volume_advice
+from agent.core.provisioning.unschedulable_reasons.pinned_pods import volume_advice
 from agent.core.scheduling.do_not_disrupt import is_annotated_safe_to_evict
 from agent.core.scheduling.pod_classification import is_active, is_expendable
 from agent.core.scheduling.volumes import storage_of

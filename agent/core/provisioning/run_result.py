@@ -17,11 +17,11 @@ from agent.core.provisioning.limit_admission import add_fallbacks, zone_requirem
 from agent.core.provisioning.nodeclaims import LaunchFactory, with_pods
 from agent.core.provisioning.scheduling_run import SchedulingRun
 from agent.core.provisioning.topology_unschedulable_reasons import explain_topology_failure
-from agent.core.provisioning.unschedulable_reasons import UnschedulableExplainer
+from agent.core.provisioning.unschedulable_reasons.explainer import UnschedulableExplainer
 from agent.core.scheduling.equivalent_pods import PodRules
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.requirements import Requirements
-from agent.core.verification import binding_order
+from agent.core.verification.inter_pod_constraints import binding_order
 from agent.model.actions import Launch
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey

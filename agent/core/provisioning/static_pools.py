@@ -21,7 +21,10 @@ from agent.core.provisioning.limits import AllowedLaunch, LimitTracker
 from agent.core.provisioning.node_templates import build_node_template, why_unready
 from agent.core.provisioning.nodeclaims import LaunchFactory, to_spec_requirements
 from agent.core.provisioning.nodepool_fit import may_run_in
-from agent.core.provisioning.unschedulable_reasons import explain_capacity_errors
+from agent.core.provisioning.unschedulable_reasons.capacity_errors import (
+    explain_capacity_errors,
+    explain_capacity_errors_within_limits,
+)
 from agent.core.scheduling.daemonsets import build_daemonset_pods
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.node_affinity import required_node_alternatives
@@ -141,7 +144,7 @@ def _why_too_few(
     # A limit is not the real cause if it would allow one of the offerings for which EC2 has no capacity.
     exhausted = offerings.usable_mask & ~available
     if exhausted and usage.why_forbidden(offerings, pool.name, exhausted) is None:
-        return explain_capacity_errors(inputs, offerings, pool.name, exhausted, " that the limits allow")
+        return explain_capacity_errors_within_limits(inputs, offerings, pool.name, exhausted)
     return limit_reason
 
 

@@ -1,0 +1,145 @@
+"""Explains why a NodePool that is ready launches no node for a pod.
+
+The pool's offerings are narrowed down in three steps, and the step that leaves none is the cause:
+
+1. *suitable*: the offering has the labels and the size that the pod needs.
+2. *available*: EC2 has not recently failed to launch it.
+3. *launchable*: it is not in a capacity reservation that cannot be used.
+
+If some are left, the cause is a topology rule, minValues or a limit.
+
+An *offering* is an instance type in one zone with one capacity type. A set of offerings is an ``int`` bit mask over an
+``OfferingIndex``, so ``a & ~b`` means the offerings of ``a`` that are not in ``b``.
+"""
+
+import msgspec
+
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask
+from agent.core.provisioning.instance_type_mismatches import (
+    suitable_offerings,
+    why_incompatible,
+)
+from agent.core.provisioning.limit_admission import find_unmet_min_values
+from agent.core.provisioning.limits import LimitTracker
+from agent.core.provisioning.unschedulable_reasons.capacity_errors import (
+    explain_capacity_errors,
+    explain_capacity_errors_within_limits,
+)
+from agent.core.scheduling.equivalent_pods import PodGroup
+from agent.model.kubernetes import NodePool
+from agent.model.reasons import Reason
+
+
+def why_pool_launches_nothing(
+    pool: NodePool, offerings: OfferingIndex, limits: LimitTracker, group: PodGroup, topology_message: str | None
+) -> Reason:
+    """Return why the pool launches no node for a group of equal pods.
+
+    ``limits`` includes the nodes that are planned. ``topology_message`` describes the affinity or spread rule that
+    blocks the pods, if there is one.
+    """
+    suitable = suitable_offerings(offerings, pool.name, group)
+    if not suitable:
+        return why_incompatible(offerings, pool, group)
+
+    reservations = limits.reservations
+    available = suitable & ~offerings.mask_of_capacity_errors(limits.inputs.current_capacity_errors)
+    if not available:
+        reservations_full = reservations.why_blocked(pool.name, offerings, suitable)
+        return reservations_full or explain_capacity_errors(limits.inputs, offerings, pool.name, suitable)
+
+    in_unusable_reservations = reservations.blocked_mask(offerings)
+    launchable = available & ~in_unusable_reservations
+    if not launchable and (reservations_full := reservations.why_blocked(pool.name, offerings, available)):
+        return reservations_full
+
+    rejected_by_ec2 = suitable & ~available & ~in_unusable_reservations
+    return _RemainingOfferings(pool, offerings, limits, launchable, rejected_by_ec2).why_not_launched(topology_message)
+
+
+class _RemainingOfferings(msgspec.Struct, frozen=True):
+    """The offerings of one pool that suit a pod. Each ``_why_`` method returns None if its cause does not apply."""
+
+    pool: NodePool
+    offerings: OfferingIndex
+    limits: LimitTracker
+    launchable: OfferingMask
+    rejected_by_ec2: OfferingMask
+    """The offerings that would be launchable too, but for recent capacity errors."""
+
+    @property
+    def candidates(self) -> OfferingMask:
+        """Both kinds of offerings. Capacity errors are temporary, so limits and minValues are judged without them."""
+        return self.launchable | self.rejected_by_ec2
+
+    def why_not_launched(self, topology_message: str | None) -> Reason:
+        """Return the first cause that applies."""
+        no_node_allowed = self._why_limits_forbid(self.candidates) or self._why_ec2_is_the_obstacle()
+        # This limit has rejected a node that the run had planned. It may still allow a smaller one, so it comes last.
+        earlier_rejection = self.limits.rejection_by_pool.get(self.pool.name)
+
+        if topology_message is not None:
+            second_cause = no_node_allowed or earlier_rejection
+            message = topology_message if second_cause is None else f"{topology_message}; {second_cause}"
+            return Reason("FailedScheduling", message)
+        return (
+            self._why_too_few_types()
+            or no_node_allowed
+            or self._why_too_few_types_within_limits()
+            or earlier_rejection
+            or _unknown_cause(self.pool)
+        )
+
+    def _why_limits_forbid(self, mask: OfferingMask) -> Reason | None:
+        return self.limits.why_forbidden(self.offerings, self.pool.name, mask)
+
+    def _why_ec2_is_the_obstacle(self) -> Reason | None:
+        """Blame EC2 if what it has left is too large for a limit or too few for minValues, and the rest would do."""
+        if not self.rejected_by_ec2:
+            return None
+        is_forbidden = self._why_limits_forbid(self.launchable) is not None
+        is_blocked = is_forbidden or not self._meets_min_values_within_limits(self.launchable)
+        if is_blocked and self._meets_min_values_within_limits(self.candidates):
+            return explain_capacity_errors_within_limits(
+                self.limits.inputs, self.offerings, self.pool.name, self.rejected_by_ec2
+            )
+        return None
+
+    def _why_too_few_types(self) -> Reason | None:
+        shortfall = self._min_values_shortfall(self.candidates)
+        if shortfall is None:
+            return None
+        return Reason("NoCompatibleInstanceTypes", f"{shortfall}; lower minValues or allow more types")
+
+    def _why_too_few_types_within_limits(self) -> Reason | None:
+        shortfall = self._min_values_shortfall(self._within_limits(self.candidates))
+        if shortfall is None:
+            return None
+        advice = f"raise {self.limits.limit_names}, or lower minValues"
+        return Reason("LimitExceeded", f"{shortfall} within the limits; {advice}")
+
+    def _meets_min_values_within_limits(self, mask: OfferingMask) -> bool:
+        return self._min_values_shortfall(self._within_limits(mask)) is None
+
+    def _within_limits(self, mask: OfferingMask) -> OfferingMask:
+        """Return the offerings in ``mask`` of which the limits allow one more node."""
+        return mask & self.limits.mask_within_limits(self.offerings)
+
+    def _min_values_shortfall(self, mask: OfferingMask) -> str | None:
+        """Return a message if the offerings in ``mask`` are too few for the pool's strict minValues."""
+        unmet = find_unmet_min_values(self.offerings, self.pool, mask)
+        if unmet is None or self.limits.inputs.settings.min_values_policy == "BestEffort":
+            return None
+        requirement, value_count = unmet
+        return (
+            f"NodePool {self.pool.name} requires {requirement.min_values} different values of {requirement.key} "
+            f"(minValues), but the types that are large enough for the pod have only {value_count}"
+        )
+
+
+def _unknown_cause(pool: NodePool) -> Reason:
+    message = (
+        f"NodePool {pool.name} has suitable instance types, but Joinery found no way to place these pods together "
+        "on new nodes"
+    )
+    return Reason("FailedScheduling", message)
