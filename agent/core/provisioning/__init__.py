@@ -14,8 +14,8 @@ serve these four:
 * Where pods go, and on which instance types: ``node_or_zone_choice``, ``topology_domains`` and ``bin_packing``.
 * How much may be launched: ``limits``, ``limit_admission``, ``limit_inputs``, ``limit_usage``, ``fair_shares``,
   ``capacity_reservations`` and ``placement_groups``.
-* The results: ``nodeclaims`` drafts the NodeClaims. ``unschedulable_reasons``, ``instance_type_mismatches``,
-  ``limit_reasons`` and ``topology_unschedulable_reasons`` explain why a pod gets no node.
+* The results: ``nodeclaims`` drafts the NodeClaims. ``unschedulable_reasons``, ``instance_type_mismatches`` and
+  ``limit_reasons`` explain why a pod gets no node.
 
 ``image_baking`` runs after scheduling, and uses the ``baking_*`` modules. It prepares AMIs from which nodes start
 faster.

@@ -16,8 +16,8 @@ from agent.core.provisioning.bin_packing.problem import PodDemand
 from agent.core.provisioning.limit_admission import add_fallbacks, zone_requirements
 from agent.core.provisioning.nodeclaims import LaunchFactory, with_pods
 from agent.core.provisioning.scheduling_run import SchedulingRun
-from agent.core.provisioning.topology_unschedulable_reasons import explain_topology_failure
 from agent.core.provisioning.unschedulable_reasons.explainer import UnschedulableExplainer
+from agent.core.provisioning.unschedulable_reasons.topology_rules import explain_topology_failure
 from agent.core.scheduling.equivalent_pods import PodRules
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.requirements import Requirements
