@@ -14,7 +14,8 @@ from agent.core.consolidation.savings import Replacement
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.unmovable_pods import why_tied_to_node
 from agent.core.provisioning.scheduler import schedule
-from agent.core.provisioning.static_pools import plan_missing_replicas, with_final_nodeclaim
+from agent.core.provisioning.static_pools.replica_launches import with_final_nodeclaim
+from agent.core.provisioning.static_pools.scale_up import plan_missing_replicas
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
 from agent.core.state.cluster import ClusterState
