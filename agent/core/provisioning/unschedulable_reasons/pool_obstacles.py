@@ -69,7 +69,7 @@ class _RemainingOfferings(msgspec.Struct, frozen=True):
 
     @property
     def candidates(self) -> OfferingMask:
-        """Both kinds of offerings. Capacity errors are temporary, so limits and minValues are judged without them."""
+        """Both kinds of offerings. Limits and minValues are judged by these, because capacity errors are temporary."""
         return self.launchable | self.rejected_by_ec2
 
     def why_not_launched(self, topology_message: str | None) -> Reason:
