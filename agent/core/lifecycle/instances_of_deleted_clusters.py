@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from agent.model import names
 from agent.model.commands import terminate_instances
-from agent.model.ec2 import Instance
+from agent.model.ec2 import Instance, offering_key
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.plan import Notice
 from agent.model.reasons import Reason, pluralize
@@ -65,15 +65,22 @@ def notices(snapshot: Snapshot) -> tuple[Notice, ...]:
     return tuple(warnings)
 
 
+def _offering_of(instance: Instance) -> str:
+    labels = {
+        names.INSTANCE_TYPE: instance.instance_type,
+        names.ZONE: instance.zone,
+        names.CAPACITY_TYPE: instance.capacity_type,
+    }
+    return offering_key(labels)
+
+
 def _describe_cost(snapshot: Snapshot, instances: list[Instance]) -> str:
     """Return a phrase with the instances' total hourly price, such as "for $0.0832/h"."""
     running = [instance for instance in instances if instance.state != "stopped"]
     if not running:
         return "stopped, so that only the disks cost money"
 
-    # The format must be that of ``offering_key``, or no price is found.
-    offerings = (f"{instance.instance_type}/{instance.zone}/{instance.capacity_type}" for instance in running)
-    prices_nano_usd = [snapshot.running_prices.get(offering, 0) for offering in offerings]
+    prices_nano_usd = [snapshot.running_prices.get(_offering_of(instance), 0) for instance in running]
     if not all(prices_nano_usd):
         return "at an unknown price"
     # `fallback_price_region` names another region if this region's prices are not known.

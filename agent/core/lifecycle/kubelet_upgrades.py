@@ -89,11 +89,13 @@ def _outdated_new_nodes(cluster: ClusterState) -> dict[PoolName, Node]:
         pool = cluster.pool_of(claim)
         if not launched_for or node is None or pool is None:
             continue
-        if launched_for != pool.meta.annotations.get(names.KUBERNETES_VERSION):
+        requested_now = pool.meta.annotations.get(names.KUBERNETES_VERSION)
+        if launched_for != requested_now:
             continue  # the node belongs to an earlier upgrade
-        # The pool's first entry must be older than the requested version, and each later one older than the last.
-        oldest_version = oldest_nodes[pool.name].kubelet_version if pool.name in oldest_nodes else launched_for
-        if is_older(node.kubelet_version, oldest_version):
+        if not is_older(node.kubelet_version, launched_for):
+            continue
+        oldest = oldest_nodes.get(pool.name)
+        if oldest is None or is_older(node.kubelet_version, oldest.kubelet_version):
             oldest_nodes[pool.name] = node
     return oldest_nodes
 

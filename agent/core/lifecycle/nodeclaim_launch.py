@@ -113,9 +113,10 @@ def _resend_step(
     """
     snapshot = cluster.snapshot
     for error in snapshot.in_process_state.capacity_errors:
-        # An error with a message is not a lack of capacity, and would hit this request again. The request must not
-        # change, so the NodeClaim is deleted. That terminates its instance, if any, and its pods get another NodeClaim.
-        if error.message and error.until > snapshot.now and error.blocks(request):
+        is_lack_of_capacity = not error.message  # only other errors have a message
+        # Any other error would hit this request again. The request must not change, so the NodeClaim is deleted. That
+        # terminates its instance, if any, and its pods get another NodeClaim.
+        if not is_lack_of_capacity and error.until > snapshot.now and error.blocks(request):
             return delete_step(claim, "LaunchFailed", f"EC2 keeps failing to launch it ({error.message})")
 
     message = (

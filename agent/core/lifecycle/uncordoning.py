@@ -65,6 +65,8 @@ def cordoned_until(cluster: ClusterState, claim: NodeClaim, node: Node, taints: 
     * Pods wait for it, and it is not ready or has a startup taint.
     * It lacks a CSI driver that a pending pod needs.
 
+    Neither applies if the cordon is all that keeps one of its waiting pods away.
+
     ``taints`` replaces the node's own, so that callers can ask about a node that has yet to get its NodeClaim's taints.
     """
     if names.STARTUP_CORDON in node.meta.annotations and not node.unschedulable:

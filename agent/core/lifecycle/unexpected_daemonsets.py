@@ -6,7 +6,8 @@ pods, they do not fit, and the next node would be too small again.
 
 So once such a DaemonSet has overfilled a new node, it is recorded, and from then on it is counted on all new nodes of
 that pool, except for instance types whose nodes are known not to get it. The record is a ``Backoff`` only because
-back-offs are stored across restarts; it delays nothing.
+back-offs are stored across restarts; it delays nothing. It is not refreshed, and is forgotten after about 30 days, or
+when the pool or its EC2NodeClass is edited.
 
 ``with_unexpected_daemonsets`` makes the records, and ``expected_daemonsets`` applies them for the scheduler.
 """
@@ -66,6 +67,7 @@ def expected_daemonsets(cluster: ClusterState) -> tuple[DaemonSet, ...]:
         return cluster.snapshot.daemonsets
     daemonsets = []
     for daemonset in cluster.snapshot.daemonsets:
+        # A record names its DaemonSet only in its subject, after the pool.
         pools = sorted(
             record.pool for subject, record in records.items() if subject == _record_subject(record.pool, daemonset)
         )
