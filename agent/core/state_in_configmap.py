@@ -106,7 +106,7 @@ def must_store_orphans_first(snapshot: Snapshot, desired: StoredState) -> bool:
     if not new_orphans:
         return False
     last_attempt = snapshot.in_process_state.unwritten
-    if last_attempt is None or not new_orphans.issubset(last_attempt.instances):
+    if last_attempt is None or not new_orphans.issubset(last_attempt.orphans_awaiting_user):
         return True  # No write has included them yet.
     is_write_in_progress = STORED_STATE_BUSY_NAME in snapshot.busy
     return is_write_in_progress
