@@ -1,69 +1,74 @@
 """Finds the nodes whose free capacity is meant for pods that have not arrived yet.
 
-A replacement node looks empty until the pods of the old node have moved. Until then it must neither be removed nor be
-filled with other pods. ``scheduled`` has the placements that this cycle has planned so far.
+A replacement node looks empty until the pods of the old node have moved. Until then it has two separate protections:
+
+* ``claims_awaiting_pods`` keeps it from being removed as empty, unless its pods will reliably go to other nodes.
+* ``find_reserved_nodes`` keeps it from being filled with the pods of further disruptions. This begins earlier, while
+  the action that disrupts the old node is still in progress. It also covers nodes on which pods are being preempted.
+
+``scheduled`` has the placements that this cycle has planned so far.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Mapping
+from datetime import datetime
 
 from agent.core.disruption_blockers.candidates import STUCK_NODE_TIMEOUT
 from agent.core.draining.eviction_order import deletion_requested_at
-from agent.core.draining.workloads.awaited_replacements import (
-    terminating_without_replacement,
-)
+from agent.core.draining.workloads.awaited_replacements import terminating_without_replacement
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.pod_classification import find_preemptors, is_reschedulable, pods_launched_for
 from agent.core.state.cluster import ClusterState, StateNode
-from agent.model.kubernetes import Pod
+from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.names import ClaimName, PodKey
 
 
 def pods_yet_to_move(cluster: ClusterState) -> frozenset[PodKey]:
-    """Return the pods that still have to move off nodes whose disruption began in an earlier cycle.
+    """Return the pods that have yet to leave nodes whose disruption began in an earlier cycle.
 
-    A pod that has been terminating for ``STUCK_NODE_TIMEOUT`` is stuck and no longer counts, unless its controller
-    creates the replacement pod only once it is gone.
+    These are all pods there, even those of DaemonSets, except for pods that are stuck and need no other node.
     """
     now = cluster.snapshot.now
-    keys: set[PodKey] = set()
+    keys = {pod.key for pod in terminating_without_replacement(cluster)}
     for _, node in cluster.disruptions():
         for pod in cluster.pods_by_node.get(node.name, ()):
-            # ``deletion_requested_at`` is ``now`` for a pod that is not terminating, so every such pod counts.
-            if is_reschedulable(pod) or deletion_requested_at(pod, now) > now - STUCK_NODE_TIMEOUT:
+            # A stuck pod is still reschedulable if it belongs to a StatefulSet, which recreates it once it is gone.
+            if not _is_stuck_terminating(pod, now) or is_reschedulable(pod):
                 keys.add(pod.key)
-    keys.update(pod.key for pod in terminating_without_replacement(cluster))
     return frozenset(keys)
 
 
-def claims_awaiting_pods(cluster: ClusterState, scheduled: SchedulingResult) -> set[ClaimName]:
-    """Return the NodeClaims that were launched for a pod which has yet to move, and may still move there.
+def _is_stuck_terminating(pod: Pod, now: datetime) -> bool:
+    return pod.meta.deleted_at is not None and now - deletion_requested_at(pod, now) >= STUCK_NODE_TIMEOUT
 
-    Their nodes look empty, but must not be removed.
-    """
+
+def claims_awaiting_pods(cluster: ClusterState, scheduled: SchedulingResult) -> set[ClaimName]:
+    """Return the NodeClaims that were launched for a pod which has yet to move, and may still move there."""
     moving = pods_yet_to_move(cluster)
     if not moving:
         return set()
-    moving_pods = [pod for pod in cluster.snapshot.pods if pod.key in moving]
-    # A NodeClaim no longer awaits a pod that will reliably go to another node. While a pod is terminating, no
-    # placement is reliable: the capacity that its replacement pod needs may still look free.
-    is_any_terminating = any(pod.meta.deleted_at is not None for pod in moving_pods)
-    destinations = {} if is_any_terminating else _reliable_destinations(cluster, scheduled, moving_pods)
+    destinations = _reliable_destinations(cluster, scheduled, moving)
+    return {claim.name for claim in cluster.snapshot.claims if _awaits_pod(claim, moving, destinations)}
 
-    awaiting: set[ClaimName] = set()
-    for claim in cluster.snapshot.claims:
-        for key in pods_launched_for(claim):
-            goes_elsewhere = key in destinations and destinations[key] != claim.node_name
-            if key in moving and not goes_elsewhere:
-                awaiting.add(claim.name)
-                break
-    return awaiting
+
+def _awaits_pod(claim: NodeClaim, moving: Collection[PodKey], destinations: Mapping[PodKey, str]) -> bool:
+    for key in pods_launched_for(claim):
+        goes_elsewhere = key in destinations and destinations[key] != claim.node_name
+        if key in moving and not goes_elsewhere:
+            return True
+    return False
 
 
 def _reliable_destinations(
-    cluster: ClusterState, scheduled: SchedulingResult, pods: Iterable[Pod]
+    cluster: ClusterState, scheduled: SchedulingResult, moving: Collection[PodKey]
 ) -> dict[PodKey, str]:
     """Return the existing node that the plan has chosen for each pod, if kube-scheduler will probably agree."""
+    pods = [pod for pod in cluster.snapshot.pods if pod.key in moving]
+    # The replacement of a terminating pod may be missing from the plan. It could take the free capacity of any node,
+    # so no other pod's placement is certain.
+    if any(pod.meta.deleted_at is not None for pod in pods):
+        return {}
+
     idle_nodes = {node.name for node in cluster.snapshot.nodes if node.is_idle}
     planned_nodes = {placement.pod: placement.node for placement in scheduled.placements}
     destinations: dict[PodKey, str] = {}
@@ -94,14 +99,10 @@ def _nominated_nodes(cluster: ClusterState) -> frozenset[str]:
 def _reserved_replacements(cluster: ClusterState, scheduled: SchedulingResult) -> frozenset[str]:
     """Return the names of the nodes and NodeClaims that were launched to replace nodes that are being disrupted.
 
-    Such a node looks empty until the pods arrive, so other pods must not use its capacity. A replacement that has
-    not joined yet is left out if ``scheduled`` places pods on it, because those pods already use up its capacity.
+    A replacement that has not joined yet is left out if ``scheduled`` places pods on it, because those pods already use
+    up its capacity.
     """
-    moving = set(pods_yet_to_move(cluster))
-    for claim in cluster.snapshot.claims:
-        # The action in progress on a busy NodeClaim may be its disruption, which the cluster does not show yet.
-        if claim.name in cluster.snapshot.busy and (node := cluster.node_of(claim)) is not None:
-            moving |= {pod.key for pod in cluster.pods_by_node.get(node.name, ())}
+    moving = pods_yet_to_move(cluster) | _pods_on_busy_nodes(cluster)
     if not moving:
         return frozenset()
 
@@ -113,3 +114,12 @@ def _reserved_replacements(cluster: ClusterState, scheduled: SchedulingResult) -
         if not moving.isdisjoint(pods_launched_for(claim)):
             reserved |= StateNode(cluster.node_of(claim), claim).names
     return frozenset(reserved)
+
+
+def _pods_on_busy_nodes(cluster: ClusterState) -> set[PodKey]:
+    """Return the pods of NodeClaims with an action in progress. That may be a disruption which does not show yet."""
+    keys: set[PodKey] = set()
+    for claim in cluster.snapshot.claims:
+        if claim.name in cluster.snapshot.busy and (node := cluster.node_of(claim)) is not None:
+            keys.update(pod.key for pod in cluster.pods_by_node.get(node.name, ()))
+    return keys
