@@ -74,14 +74,19 @@ def return_to_pool(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult |
     if pool is None or node is None or instance is None:
         return None
 
-    cause = _annotated_cause(claim)
-    if cause is None and (cancellation := _record_cancellation(cluster, claim, node)) is not None:
+    # The annotation comes first, then the cancellation that sets it, and only then a recreated pool.
+    if cause := _annotated_cause(claim):
+        return _next_step(cluster, claim, node, instance, pool, cause)
+    if cancellation := _cancellation_action(cluster, claim, node):
         return ReconcileResult((cancellation,))
-    if cause is None and _is_pool_recreated(claim, pool):
-        cause = _Cause.POOL_RECREATED
-    if cause is None:
-        return None
+    if _is_pool_recreated(claim, pool):
+        return _next_step(cluster, claim, node, instance, pool, _Cause.POOL_RECREATED)
+    return None
 
+
+def _next_step(
+    cluster: ClusterState, claim: NodeClaim, node: Node, instance: Instance, pool: NodePool, cause: _Cause
+) -> ReconcileResult | None:
     reason = Reason("Adopted", f"node {node.name} is not removed, because {_describe(cause, pool)}")
     match _find_stage(cluster, claim, node, instance, cause):
         case _Stage.NOT_ELIGIBLE:
@@ -103,7 +108,7 @@ def _annotated_cause(claim: NodeClaim) -> _Cause | None:
     return _Cause.JOINERY_CANCELLED_DRAIN if undo == UNDONE_BY_JOINERY else None
 
 
-def _record_cancellation(cluster: ClusterState, claim: NodeClaim, node: Node) -> StampClaim | None:
+def _cancellation_action(cluster: ClusterState, claim: NodeClaim, node: Node) -> StampClaim | None:
     """Return the action that records the cancellation of the node's drain, or None if the drain goes on.
 
     The action only sets the annotation, which a later cycle reads as the ``_Cause``. Without that record, a return that
