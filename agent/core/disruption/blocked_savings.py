@@ -28,7 +28,6 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from agent.core.disruption.methods.underutilization import UnderutilizationMethod
-from agent.core.disruption.oversized_job_nodes import affinity_allows_type, types_by_price
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate, as_candidate
 from agent.core.disruption_blockers.node_blockers import find_blockers
@@ -38,6 +37,7 @@ from agent.core.disruption_blockers.unmovable_pods import pinned_host
 from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG, may_never_finish
 from agent.core.draining.hand_over_obstacles import can_run_twice
 from agent.core.draining.single_replica_blockers import is_only_replica
+from agent.core.provisioning.types_by_price import affinity_allows_type, types_by_price
 from agent.core.scheduling.node_affinity import node_affinity
 from agent.core.scheduling.node_fit import free_capacity_of, labels_as_requirements
 from agent.core.state.cluster import ClusterState

@@ -10,7 +10,8 @@ serve these four:
 * Constraints and tolerations that are added to pods before scheduling: ``gang_placement``, ``dedicated_job_nodes``,
   ``consolidation_tolerations`` and ``worker_directories``.
 * Pods for which further nodes would not help: ``runaway_launches``, ``failing_workloads`` and ``gang_backoffs``.
-* What a NodePool can launch: ``instance_types``, ``node_overlays``, ``node_templates`` and ``nodepool_fit``.
+* What a NodePool can launch: ``instance_types``, ``node_overlays``, ``node_templates``, ``nodepool_fit`` and
+  ``types_by_price``.
 * Where pods go, and on which instance types: ``node_or_zone_choice``, ``topology_domains`` and ``bin_packing``.
 * How much may be launched: ``limits``, ``limit_admission``, ``limit_inputs``, ``limit_usage``, ``fair_shares``,
   ``capacity_reservations`` and ``placement_groups``.
