@@ -18,21 +18,25 @@ from msgspec.structs import replace
 
 from agent.core.draining.single_replica_blockers import is_serving
 from agent.core.draining.workloads.workload_replicas import replicas_of
+from agent.core.memory_usage.full_node_avoidance import avoids_full_nodes, is_candidate_node
 from agent.core.memory_usage.full_nodes import free_bytes
 from agent.core.scheduling.node_fit import node_allows_pod
-from agent.core.scheduling.taints import first_untolerated_taint, tolerates
+from agent.core.scheduling.taints import tolerates
 from agent.core.state.cluster import ClusterState
 from agent.core.state.kubelet_evictions import usable_memory_bytes
 from agent.model import names
-from agent.model.kubernetes import Meta, Node, Pod, Taint
+from agent.model.kubernetes import Meta, Node, Pod
 from agent.model.names import NodeName
 
-MEMORY_FULL_TAINT: Final = Taint(names.MEMORY_FULL_TAINT, "PreferNoSchedule")
 EXEMPTION_HYSTERESIS: Final = 0.1
 """How much more free memory a tainted worker needs to take over an exemption, as a share of the exempt one's memory."""
 
-type _NodeGroup = list[Node]
-"""The fixed workers, full or not, that one of the ``_sample_replicas`` may use. A worker can be in several groups."""
+
+class _WorkerGroup(NamedTuple):
+    """The fixed workers that one of the ``_sample_replicas`` may use. A worker can be in several groups."""
+
+    not_full: list[Node]
+    full: list[Node]
 
 
 class _SchedulableNodes(NamedTuple):
@@ -55,64 +59,56 @@ def workers_exempt_from_taint(
         draining_nodes: The names of nodes that are being drained, and so cannot be chosen.
         moving_pods: Pods that are about to be rescheduled. A worker that they could overfill is not exempted.
     """
-    node_groups = _scarce_node_groups(cluster, full_nodes, draining_nodes)
+    groups = _scarce_groups(cluster, full_nodes, draining_nodes)
     exempt_nodes: set[NodeName] = set()
     # Start again after each exemption. The exempted worker may be the only untainted one of another group.
-    while (node := _next_exemption(cluster, node_groups, full_nodes, exempt_nodes, moving_pods)) is not None:
+    while (node := _next_exemption(cluster, groups, exempt_nodes, moving_pods)) is not None:
         exempt_nodes.add(node.name)
     return exempt_nodes
 
 
-def _scarce_node_groups(
+def _scarce_groups(
     cluster: ClusterState, full_nodes: Collection[NodeName], draining_nodes: Collection[str]
-) -> list[_NodeGroup]:
-    """Return a group for each sample replica that has at most one untainted worker, and no node of Joinery's."""
-    fixed_nodes = cluster.once(_schedulable_nodes).fixed
-    full_workers = [node for node in fixed_nodes if node.name in full_nodes and node.name not in draining_nodes]
+) -> list[_WorkerGroup]:
+    """Return a group for each sample replica that has no node of Joinery's, and at most one worker that is not full."""
+    workers = [node for node in cluster.once(_schedulable_nodes).fixed if node.name not in draining_nodes]
+    full_workers = [node for node in workers if node.name in full_nodes]
     if not full_workers:
         return []
+    other_workers = [node for node in workers if node.name not in full_nodes]
 
-    node_groups: list[_NodeGroup] = []
-    for sample_index, pod in enumerate(cluster.once(_sample_replicas)):
-        # Only one node that is not draining is needed. If 2 nodes are draining, any 3 include such a node.
-        launched_nodes = cluster.once(_launched_nodes_for, sample_index, len(draining_nodes) + 1)
-        if any(name not in draining_nodes for name in launched_nodes):
-            continue
-        other_workers = (
-            node for node in fixed_nodes if node.name not in full_nodes and node.name not in draining_nodes
-        )
-        # Two untainted nodes keep the replicas apart, so stop searching there.
-        untainted = list(islice((node for node in other_workers if is_candidate_node(cluster, pod, node)), 2))
-        if len(untainted) <= 1:
-            node_groups.append(untainted + [node for node in full_workers if is_candidate_node(cluster, pod, node)])
-    return node_groups
+    groups: list[_WorkerGroup] = []
+    for pod in _samples_without_launched_node(cluster, draining_nodes):
+        not_full = _candidates(cluster, pod, other_workers, limit=2)  # two are enough to keep replicas apart
+        if len(not_full) < 2:
+            groups.append(_WorkerGroup(not_full, _candidates(cluster, pod, full_workers)))
+    return groups
 
 
 def _next_exemption(
     cluster: ClusterState,
-    node_groups: Sequence[_NodeGroup],
-    full_nodes: Collection[NodeName],
+    groups: Sequence[_WorkerGroup],
     exempt_nodes: Collection[NodeName],
     moving_pods: Sequence[Pod],
 ) -> Node | None:
     """Return the tainted worker with the most free memory in a group that has exactly one untainted node, or None."""
-    for nodes in node_groups:
-        tainted = [node for node in nodes if node.name in full_nodes and node.name not in exempt_nodes]
-        # If all nodes are tainted, none is preferred, and kube-scheduler spreads replicas as usual.
-        if len(nodes) - len(tainted) != 1:
-            continue
-        candidates = [node for node in tainted if _has_memory_for(cluster, node, moving_pods)]
-        if candidates:
-            return max(candidates, key=lambda node: (_free_bytes_with_hysteresis(cluster, node), node.name))
+    for group in groups:
+        untainted = group.not_full + [node for node in group.full if node.name in exempt_nodes]
+        if len(untainted) != 1:
+            continue  # with none, no node is preferred, and kube-scheduler spreads replicas as usual
+        tainted = [node for node in group.full if node.name not in exempt_nodes]
+        eligible = [node for node in tainted if _is_safe_without_taint(cluster, node, moving_pods)]
+        if eligible:
+            return max(eligible, key=lambda node: (_free_bytes_with_hysteresis(cluster, node), node.name))
     return None
 
 
-def _has_memory_for(cluster: ClusterState, node: Node, moving_pods: Iterable[Pod]) -> bool:
-    """Return whether the node has memory for all those pods that could land on it, and none of them is leaving it."""
-    arriving_pods = [pod for pod in moving_pods if node_allows_pod(cluster, pod, node)]
-    if any(pod.node_name == node.name for pod in arriving_pods):
-        return False
-    return sum(pod.requests.memory_bytes for pod in arriving_pods) <= max(free_bytes(cluster, node), 0)
+def _is_safe_without_taint(cluster: ClusterState, node: Node, moving_pods: Iterable[Pod]) -> bool:
+    """Return whether the moving pods could neither overfill the node, nor come straight back to it."""
+    allowed_pods = [pod for pod in moving_pods if node_allows_pod(cluster, pod, node)]
+    could_come_back = any(pod.node_name == node.name for pod in allowed_pods)
+    requested_bytes = sum(pod.requests.memory_bytes for pod in allowed_pods)
+    return not could_come_back and requested_bytes <= max(free_bytes(cluster, node), 0)
 
 
 def _free_bytes_with_hysteresis(cluster: ClusterState, node: Node) -> float:
@@ -151,49 +147,25 @@ def _sample_replicas(cluster: ClusterState) -> list[Pod]:
     ready_pod_by_owner = {pod.owner_uid: pod for pod in cluster.bound_pods if pod.ready}
     sample_by_rules: dict[object, Pod] = {}
     for pod in ready_pod_by_owner.values():
-        if is_serving(cluster, pod) and replicas_of(cluster, pod.owner_uid).size > 1 and _avoids_full_nodes(pod):
+        if is_serving(cluster, pod) and replicas_of(cluster, pod.owner_uid).size > 1 and avoids_full_nodes(pod):
             rules = (pod.tolerations, frozenset(pod.node_selector.items()), pod.affinity_terms)
             # Each replica has volumes of its own, so this pod's say nothing about the others.
             sample_by_rules.setdefault(rules, replace(pod, claims=(), extra_node_terms=()))
-    pod_without_rules = Pod(Meta(""))
+    pod_without_rules = Pod(Meta(""))  # stands for ordinary pods, even if none of them runs yet
     return [pod_without_rules, *sample_by_rules.values()]
 
 
-def _launched_nodes_for(cluster: ClusterState, sample_index: int, limit: int) -> list[NodeName]:
-    """Return up to ``limit`` of Joinery's nodes that one of the ``_sample_replicas`` may use.
+def _samples_without_launched_node(cluster: ClusterState, draining_nodes: Collection[str]) -> list[Pod]:
+    """Return those of the ``_sample_replicas`` that can use none of Joinery's nodes, or only draining ones."""
+    # For speed, the search stops early: if 2 nodes are draining, any 3 include one that is not.
+    samples = cluster.once(_samples_with_launched_nodes, len(draining_nodes) + 1)
+    return [pod for pod, nodes in samples if all(node.name in draining_nodes for node in nodes)]
 
-    The pod is given by its index, because the arguments are the key of ``ClusterState.once``.
-    """
-    pod = cluster.once(_sample_replicas)[sample_index]
+
+def _samples_with_launched_nodes(cluster: ClusterState, limit: int) -> list[tuple[Pod, list[Node]]]:
     launched_nodes = cluster.once(_schedulable_nodes).launched
-    return list(islice((node.name for node in launched_nodes if is_candidate_node(cluster, pod, node)), limit))
+    return [(pod, _candidates(cluster, pod, launched_nodes, limit)) for pod in cluster.once(_sample_replicas)]
 
 
-def is_candidate_node(cluster: ClusterState, pod: Pod, node: Node) -> bool:
-    """Return whether the node suits the pod, and no PreferNoSchedule taint other than Joinery's steers the pod away."""
-    # ``Node.taints`` never has Joinery's own PreferNoSchedule taints (``names.SOFT_TAINTS``).
-    is_steered_away = first_untolerated_taint(pod.tolerations, node.taints, soft=True) is not None
-    return not is_steered_away and node_allows_pod(cluster, pod, node)
-
-
-def prefers_untainted(pod: Pod, tainted: Node, untainted: Node) -> bool:
-    """Return whether kube-scheduler would put the pod on the untainted node, even if its other replicas are there.
-
-    The taint outweighs every preference. Only a toleration helps, or a required rule that tells the two nodes apart.
-    """
-    topology_keys = required_spreading_keys(pod)
-    if not _avoids_full_nodes(pod) or names.HOSTNAME in topology_keys:
-        return False
-    differing_keys = (key for key in topology_keys if tainted.meta.labels.get(key) != untainted.meta.labels.get(key))
-    return not any(differing_keys)
-
-
-def required_spreading_keys(pod: Pod) -> frozenset[str]:
-    """Return the topology keys of the pod's required anti-affinity and required topology spread."""
-    anti_affinity_keys = [term.topology_key for term in pod.anti_affinity]
-    spread_keys = [constraint.topology_key for constraint in pod.spread if constraint.hard]
-    return frozenset(anti_affinity_keys + spread_keys)
-
-
-def _avoids_full_nodes(pod: Pod) -> bool:
-    return first_untolerated_taint(pod.tolerations, (MEMORY_FULL_TAINT,), soft=True) is not None
+def _candidates(cluster: ClusterState, pod: Pod, nodes: Iterable[Node], limit: int | None = None) -> list[Node]:
+    return list(islice((node for node in nodes if is_candidate_node(cluster, pod, node)), limit))

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from agent.core.disruption_blockers.colocated_replicas import ColocatedReplicas
 from agent.core.disruption_blockers.serving_workers import is_ready_and_not_disrupted
-from agent.core.draining.untainted_full_workers import is_candidate_node
 from agent.core.lifecycle.pod_network_readiness import nodes_with_broken_network
+from agent.core.memory_usage.full_node_avoidance import is_candidate_node
 from agent.core.memory_usage.full_nodes import find_full_nodes
 from agent.core.provisioning.provisioner import may_launch
 from agent.core.provisioning.scheduler import schedule

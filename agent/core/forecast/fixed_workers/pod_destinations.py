@@ -22,12 +22,12 @@ from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.disruption_blockers.rules.target_node_rules import blocked_by_load_balancer_reach
 from agent.core.draining.eviction_order import must_stop_before_termination
 from agent.core.draining.full_node_taints import nodes_tainted_during_moves
-from agent.core.draining.untainted_full_workers import prefers_untainted
 from agent.core.draining.workloads.lost_data import describe_data_left_behind
 from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node
 from agent.core.forecast.fixed_workers.spot_and_burstable_warnings import instance_warnings
 from agent.core.forecast.limits_above_node_memory import describe_limit_above_node_memory, node_memory_by_pod
 from agent.core.memory_usage.effective_requests import with_used_memory
+from agent.core.memory_usage.full_node_avoidance import prefers_untainted
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.scheduling.do_not_disrupt import POD_PROTECTIONS, find_protecting_annotation, is_annotated_safe_to_evict
 from agent.core.scheduling.eviction_rules import find_pdbs_of, may_be_evicted

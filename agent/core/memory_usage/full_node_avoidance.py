@@ -1,0 +1,45 @@
+"""Predicts how the memory taint steers kube-scheduler's choice of a node for a pod.
+
+Joinery gives nodes that are short of memory a PreferNoSchedule taint. kube-scheduler first finds the candidate nodes
+for a pod, and among those it prefers the untainted ones.
+"""
+
+from typing import Final
+
+from agent.core.scheduling.node_fit import node_allows_pod
+from agent.core.scheduling.taints import first_untolerated_taint
+from agent.core.state.cluster import ClusterState
+from agent.model import names
+from agent.model.kubernetes import Node, Pod, Taint
+
+MEMORY_FULL_TAINT: Final = Taint(names.MEMORY_FULL_TAINT, "PreferNoSchedule")
+
+
+def is_candidate_node(cluster: ClusterState, pod: Pod, node: Node) -> bool:
+    """Return whether the node suits the pod, and no PreferNoSchedule taint other than Joinery's steers the pod away."""
+    # ``Node.taints`` never has Joinery's own PreferNoSchedule taints (``names.SOFT_TAINTS``).
+    is_steered_away = first_untolerated_taint(pod.tolerations, node.taints, soft=True) is not None
+    return not is_steered_away and node_allows_pod(cluster, pod, node)
+
+
+def prefers_untainted(pod: Pod, tainted: Node, untainted: Node) -> bool:
+    """Return whether kube-scheduler would put the pod on the untainted node, even if its other replicas are there.
+
+    The taint outweighs every preference. Only a toleration helps, or a required rule that tells the two nodes apart.
+    """
+    topology_keys = required_spreading_keys(pod)
+    if not avoids_full_nodes(pod) or names.HOSTNAME in topology_keys:
+        return False
+    differing_keys = (key for key in topology_keys if tainted.meta.labels.get(key) != untainted.meta.labels.get(key))
+    return not any(differing_keys)
+
+
+def required_spreading_keys(pod: Pod) -> frozenset[str]:
+    """Return the topology keys of the pod's required anti-affinity and required topology spread."""
+    anti_affinity_keys = [term.topology_key for term in pod.anti_affinity]
+    spread_keys = [constraint.topology_key for constraint in pod.spread if constraint.hard]
+    return frozenset(anti_affinity_keys + spread_keys)
+
+
+def avoids_full_nodes(pod: Pod) -> bool:
+    return first_untolerated_taint(pod.tolerations, (MEMORY_FULL_TAINT,), soft=True) is not None
