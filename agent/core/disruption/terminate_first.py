@@ -29,7 +29,7 @@ from agent.core.disruption_blockers.rules.pod_rules import (
     blocked_by_unrepeatable_work,
 )
 from agent.core.disruption_blockers.unmovable_pods import find_stranded_pod
-from agent.core.draining.waiting_drains import is_exempt_from_budgets
+from agent.core.draining.waiting_drains import is_exempt_from_budgets, is_exempt_from_repair_budget
 from agent.core.provisioning.provisioner import may_launch
 from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.eviction_rules import find_violated_pdb
@@ -213,7 +213,8 @@ def _claims_to_wait_for(cluster: ClusterState, candidate: Candidate) -> list[Nod
     """Return the NodeClaims of the node's pool, except those whose drain only waits, for example for a long Job."""
     is_unready = candidate.node.ready != "True"
     pool_claims = [claim for claim in cluster.snapshot.claims if claim.pool == candidate.pool.name]
-    return [claim for claim in pool_claims if not is_exempt_from_budgets(cluster, claim, for_repairs=is_unready)]
+    is_exempt = is_exempt_from_repair_budget if is_unready else is_exempt_from_budgets
+    return [claim for claim in pool_claims if not is_exempt(cluster, claim)]
 
 
 def _is_pool_changing(plan: DisruptionPlanBuilder, pool: NodePool, claims: Sequence[NodeClaim]) -> bool:

@@ -12,7 +12,7 @@ import msgspec
 
 from agent.core.disruption_blockers.candidates import STUCK_NODE_TIMEOUT
 from agent.core.disruption_blockers.data_blockers import find_data_blocker
-from agent.core.draining.waiting_drains import is_exempt_from_budgets
+from agent.core.draining.waiting_drains import is_exempt_from_budgets, is_exempt_from_repair_budget
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import Urgency, policy_of
 from agent.core.state.node_health import is_long_unready, is_under_repair
@@ -100,7 +100,7 @@ def _state_of_removal(cluster: ClusterState, claim: NodeClaim) -> NodeState:
     if _is_stuck(cluster, claim):
         is_draining = claim.meta.deleted_at is not None
         return NodeState.STUCK_DRAINING if is_draining and not is_under_repair(claim) else NodeState.BEING_REMOVED
-    if is_exempt_from_budgets(cluster, claim, for_repairs=True):
+    if is_exempt_from_repair_budget(cluster, claim):
         return NodeState.AWAITING_PODS
     return NodeState.BEING_REMOVED
 

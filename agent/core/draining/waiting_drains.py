@@ -1,23 +1,37 @@
 """Tells whether a drain only waits, so that it need not hold up the rest of the cluster.
 
 A drain can wait for hours, as for a Job to finish. If it counted against its NodePool's disruption budgets all that
-time, no other node of the pool could be disrupted.
+time, no other node of the pool could be disrupted. Repairs of broken nodes have a budget of their own.
+
+* A *retained* node keeps running although its NodeClaim is deleted, because it has data or its NodePool is back. It is
+  not drained. If its Node is deleted too, it is *partly retained*: only the pods without data there are evicted.
+* A pod is *protected* if an annotation forbids its eviction, or a PodDisruptionBudget that will not recover by itself.
+* *Late requests* are those that load balancers still send to a node that is being taken out of them.
 """
+
+from enum import Enum, auto
 
 from agent.core.draining.drain_steps import drain_of, only_replica_blocker
 from agent.core.draining.eviction_order import Drain
 from agent.core.draining.failing_replacement_pods import rollback_blocker
 from agent.core.draining.load_balancers import late_requests
-from agent.core.draining.next_evictions import (
-    is_pod_protected,
-)
-from agent.core.draining.workloads import (
-    awaited_replacements,
-    longhorn_replicas,
-)
+from agent.core.draining.next_evictions import is_pod_protected
+from agent.core.draining.workloads import awaited_replacements, longhorn_replicas
 from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState
-from agent.model.kubernetes import NodeClaim
+from agent.model.kubernetes import NodeClaim, Pod
+
+
+class _Wait(Enum):
+    """The state of a drain that only waits."""
+
+    PARTLY_RETAINED = auto()
+    EMPTIED = auto()
+    """No pod is left to move. It waits for a Longhorn replica, work, late requests, or a possible rollback."""
+    PROTECTED_PODS = auto()
+    """None of the remaining pods will be evicted, and there is no deadline."""
+    DEADLINE = auto()
+    """None of the remaining pods will be evicted, but a deadline will delete them."""
 
 
 def waits_only_for_work(cluster: ClusterState, claim: NodeClaim) -> bool:
@@ -26,40 +40,61 @@ def waits_only_for_work(cluster: ClusterState, claim: NodeClaim) -> bool:
     return drain is not None and bool(drain.finishing_pods) and not drain.pods_to_move
 
 
-def is_exempt_from_budgets(cluster: ClusterState, claim: NodeClaim, *, for_repairs: bool = False) -> bool:
-    """Return whether the NodeClaim's drain only waits, and so need not count against its NodePool's budgets.
-
-    The drain may wait for work, load balancers, protected pods, data, or a possible rollback. With ``for_repairs``, the
-    question is about the budget for repairs.
-    """
+def is_exempt_from_budgets(cluster: ClusterState, claim: NodeClaim) -> bool:
+    """Return whether the NodeClaim's drain need not count against its NodePool's disruption budgets."""
     drain = drain_of(cluster, claim)
     if drain is None:
-        # A retained node is not drained although its NodeClaim is deleted: it has data, or its NodePool is back.
         return claim.node_name in cluster.retained_nodes
+    match _wait_of(cluster, drain):
+        case _Wait.PARTLY_RETAINED | _Wait.PROTECTED_PODS:
+            return True
+        case _Wait.EMPTIED:
+            # Until kube-scheduler has tried the replacement of a single replica from this node, the capacity that it
+            # will take still looks free. The next node might then be removed without a replacement.
+            return drain.node.name not in cluster.once(awaited_replacements.unplanned_replacement_deadlines)
+        case _Wait.DEADLINE:
+            return False  # protected pods must not be deleted on many nodes at once
+        case None:
+            return False
+
+
+def is_exempt_from_repair_budget(cluster: ClusterState, claim: NodeClaim) -> bool:
+    """Return whether the NodeClaim's drain need not hold up the repair of other nodes."""
+    drain = drain_of(cluster, claim)
+    if drain is None:
+        return claim.node_name in cluster.retained_nodes
+    wait = _wait_of(cluster, drain)
+    if wait is _Wait.DEADLINE:
+        # A repair cannot wait as long as another drain's deadline, unless that drain is a repair too.
+        return not node_health.is_under_repair(claim)
+    return wait is not None
+
+
+def _wait_of(cluster: ClusterState, drain: Drain) -> _Wait | None:
+    """Return how the drain waits, or None if it is making progress."""
     if drain.node.name in cluster.partly_retained_nodes:
-        return True  # its Node is deleted, but is retained for its data
+        return _Wait.PARTLY_RETAINED
     if not drain.pods_to_move:
-        return _is_emptied_and_only_waits(cluster, drain, for_repairs)
-
-    for pod in drain.pods_to_move:
-        if not is_pod_protected(cluster, pod) and not only_replica_blocker(cluster, drain, pod):
-            return False  # this pod will be evicted, so the drain does more than wait
-    if drain.disruption.deadline is None:
-        return True
-    # The deadline will delete protected pods, which must not happen on many nodes at once, so this drain counts. But
-    # repairs cannot wait that long, so it counts against their budget only if it is a repair itself.
-    return for_repairs and not node_health.is_under_repair(claim)
+        return _Wait.EMPTIED if _must_emptied_node_wait(cluster, drain) else None
+    if any(_will_be_evicted(cluster, drain, pod) for pod in drain.pods_to_move):
+        return None
+    return _Wait.PROTECTED_PODS if drain.disruption.deadline is None else _Wait.DEADLINE
 
 
-def _is_emptied_and_only_waits(cluster: ClusterState, drain: Drain, for_repairs: bool) -> bool:
-    """Answer ``is_exempt_from_budgets`` for a drain that has no pod left to move."""
-    if not for_repairs and drain.node.name in cluster.once(awaited_replacements.unplanned_replacement_deadlines):
-        # kube-scheduler has not yet tried the replacement of a single replica from this node. The capacity that it
-        # will take still looks free, so the next node might be removed without a replacement.
-        return False
-    is_rebuild_overdue = cluster.snapshot.now >= drain.began_at + longhorn_replicas.REBUILD_TIMEOUT
-    if is_rebuild_overdue and longhorn_replicas.may_have_last_replica(cluster, drain.node.name):
-        return True  # only the user can move that Longhorn replica
+def _will_be_evicted(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
+    return not is_pod_protected(cluster, pod) and not only_replica_blocker(cluster, drain, pod)
+
+
+def _must_emptied_node_wait(cluster: ClusterState, drain: Drain) -> bool:
     return bool(
-        drain.finishing_pods or late_requests.termination_blocker(cluster, drain) or rollback_blocker(cluster, drain)
+        _has_stuck_longhorn_replica(cluster, drain)
+        or drain.finishing_pods
+        or late_requests.termination_blocker(cluster, drain)
+        or rollback_blocker(cluster, drain)
     )
+
+
+def _has_stuck_longhorn_replica(cluster: ClusterState, drain: Drain) -> bool:
+    """Return whether Longhorn has had its time to rebuild a replica elsewhere, so that only the user can move it."""
+    is_rebuild_overdue = cluster.snapshot.now >= drain.began_at + longhorn_replicas.REBUILD_TIMEOUT
+    return is_rebuild_overdue and longhorn_replicas.may_have_last_replica(cluster, drain.node.name)
