@@ -7,6 +7,6 @@ three questions. Each function returns a blocker (``DrainBlocker``), or None for
 * ``local_pods.eviction_blocker``: may a pod be evicted that gets requests only through its own node?
 * ``late_requests.termination_blocker``: have the requests stopped?
 
-They build on ``targets``, which says which nodes get requests, and on ``spare_replicas``, which says whether a workload
-can do without a pod.
+They build on ``targets`` (which nodes get requests), ``new_targets`` (when other nodes take over), and
+``spare_replicas`` (whether a workload can do without a pod).
 """

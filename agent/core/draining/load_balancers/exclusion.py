@@ -1,36 +1,41 @@
 """Decides when a draining node gets the label that takes it out of its load balancers.
 
-Normally that happens while its pods move. It waits if no other target is healthy, or if the node has a "local pod": one
-that load balancers reach only through its own node. The exclusion takes such a pod out of service, as an eviction does.
+Normally that happens at once, while its pods move. Four waits can delay it, and the first that applies is reported:
 
-A local pod may in turn wait for the exclusion (``local_pods``). ``ExclusionWait.ends_by_itself`` keeps the two from
-waiting for each other.
+1. A *local pod*, which load balancers reach only through this node, cannot be spared. Ends when it can, or has moved.
+2. The node's target groups are unread. Ends when the daemon has read them.
+3. The node is a group's last target. Ends when the group has another.
+4. Load balancers do not use the nodes that take over yet. Ends by a timer (``new_targets``).
+
+If the drain has a deadline, it limits them::
+
+    began_at ------------------- exclude_by ------------------- deadline
+                                 ends 1 and 2                   ends 3 and 4
+
+Local pods may in turn wait for the exclusion (``local_pods``), but only during wait 4, which does not depend on them.
+A blocker's ``next_at`` says when to check again, and its ``overdue_at`` when to warn the user.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from agent.core.draining.eviction_order import Drain, DrainBlocker, wait_timeout
+from agent.core.draining.load_balancers.new_targets import takeover_expected_at
 from agent.core.draining.load_balancers.spare_replicas import may_stop_serving
 from agent.core.draining.load_balancers.targets import (
-    draining_nodes,
-    first_target_healthy_at,
     is_excluded,
     is_load_balancer_target,
-    is_working_target,
     joined_groups,
     reaction_time,
+    waits_for_load_balancers,
     why_last_target,
 )
-from agent.core.draining.workloads.service_endpoints import (
-    has_node_ports,
-    is_reached_via_own_node,
-)
+from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity
-from agent.core.state.cluster import ClusterState, replacement_names_of
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import Action, DisruptNode
 from agent.model.kubernetes import Pod
@@ -40,11 +45,8 @@ class ExclusionWait(NamedTuple):
     """Why a draining node is not excluded from its load balancers yet."""
 
     blocker: DrainBlocker
-    ends_by_itself: bool = False
-    """Whether it ends because load balancers detect a new node, and not because a deadline cuts it short.
-
-    Only then may a local pod wait for it too.
-    """
+    holds_local_pods: bool = False
+    """Whether local pods may wait too: only for a timer that runs out by itself, not at one of the drain's limits."""
 
 
 def with_exclusion_deferred(cluster: ClusterState, actions: Sequence[Action]) -> tuple[Action, ...]:
@@ -80,52 +82,25 @@ def should_be_excluded(cluster: ClusterState, drain: Drain) -> bool:
 
 
 def exclusion_wait(cluster: ClusterState, drain: Drain) -> ExclusionWait | None:
-    """Return the first reason not to exclude the node yet, or None.
-
-    Local pods and unread target groups delay the exclusion until ``exclude_by``. The lack of another target delays it
-    up to the drain's deadline.
-    """
-    if not is_working_target(cluster, drain) or is_excluded(drain.node):
+    """Return the first of the four waits that applies, or None."""
+    if not waits_for_load_balancers(cluster, drain) or is_excluded(drain.node):
         return None
     now = cluster.snapshot.now
     deadline = drain.disruption.deadline
     if deadline is not None and now >= deadline:
         return None
 
-    # DaemonSet pods, and pods that will be left Pending, are evicted only after the requests have stopped.
-    pods_leaving_first = [
-        pod for pod in drain.pods_to_wait_for if not pod.is_tied_to_node and not drain.will_leave_pending(pod)
-    ]
-    exclude_by = _exclusion_deadline(cluster, drain)
+    exclude_by = _exclude_by(cluster, drain)
     if exclude_by is None or now < exclude_by:
-        blocker = _unprepared_node_blocker(cluster, drain, pods_leaving_first, exclude_by)
+        blocker = _local_pod_blocker(cluster, drain, exclude_by) or _unread_groups_blocker(cluster, drain, exclude_by)
         if blocker is not None:
             return ExclusionWait(blocker)
-
-    awaits_new_node = any(
-        pod.key not in drain.placements.ready_targets and needs_replacement_capacity(cluster, pod)
-        for pod in pods_leaving_first
-    )
-    if (blocker := _last_target_blocker(cluster, drain, awaits_new_node)) is not None:
+    if (blocker := _last_target_blocker(cluster, drain)) is not None:
         return ExclusionWait(blocker)
-    return _new_target_wait(cluster, drain, awaits_new_node)
+    return _new_target_wait(cluster, drain, exclude_by)
 
 
-def _unprepared_node_blocker(
-    cluster: ClusterState, drain: Drain, pods_leaving_first: Sequence[Pod], exclude_by: datetime | None
-) -> DrainBlocker | None:
-    """Return a blocker while a local pod has to keep serving, or the node's target groups are unknown; else None."""
-    for pod in pods_leaving_first:
-        if is_reached_via_own_node(cluster, pod) and not may_stop_serving(cluster, drain, pod):
-            return DrainBlocker("it stays in its load balancers until its pods have moved", next_at=exclude_by)
-    known_groups = cluster.snapshot.target_groups or {}
-    if any(arn not in known_groups for arn in joined_groups(drain)):
-        overdue_at = drain.began_at + wait_timeout(cluster)
-        return DrainBlocker("its target groups have not been read yet", next_at=exclude_by, overdue_at=overdue_at)
-    return None
-
-
-def _exclusion_deadline(cluster: ClusterState, drain: Drain) -> datetime | None:
+def _exclude_by(cluster: ClusterState, drain: Drain) -> datetime | None:
     """Return when the node must be excluded so that requests stop by its deadline, or None without a deadline."""
     deadline = drain.disruption.deadline
     if deadline is None:
@@ -135,48 +110,64 @@ def _exclusion_deadline(cluster: ClusterState, drain: Drain) -> datetime | None:
     return deadline - min(reaction_time(cluster), half_of_drain)
 
 
-def _last_target_blocker(cluster: ClusterState, drain: Drain, awaits_new_node: bool) -> DrainBlocker | None:
-    """Return a blocker if the node is a target group's last target, else None.
+def _local_pod_blocker(cluster: ClusterState, drain: Drain, exclude_by: datetime | None) -> DrainBlocker | None:
+    for pod in _pods_leaving_first(drain):
+        if is_reached_via_own_node(cluster, pod) and not may_stop_serving(cluster, drain, pod):
+            return DrainBlocker("it stays in its load balancers until its pods have moved", next_at=exclude_by)
+    return None
 
-    It lasts up to the deadline, because without the node all requests fail.
-    """
-    disruption = drain.disruption
-    another_target_may_come = awaits_new_node or cluster.once(_has_usable_or_starting_claim)
-    cause = why_last_target(cluster, drain.node)
-    if not cause:
+
+def _unread_groups_blocker(cluster: ClusterState, drain: Drain, exclude_by: datetime | None) -> DrainBlocker | None:
+    known_groups = cluster.snapshot.target_groups or {}
+    if all(arn in known_groups for arn in joined_groups(drain)):
         return None
-    # If no other target can come, two kinds of nodes stop waiting. One is a node whose removal the user has ordered.
-    # The other belongs to a deleted NodePool, and keeps its own replacement from launching (maxNodes, maxPricePerHour).
-    frees_cap = disruption.waits_after_pool_deletion and drain.evicts_stranded_pods
-    if (disruption.may_leave_pods_pending or frees_cap) and not another_target_may_come:
+    overdue_at = drain.began_at + wait_timeout(cluster)
+    return DrainBlocker("its target groups have not been read yet", next_at=exclude_by, overdue_at=overdue_at)
+
+
+def _last_target_blocker(cluster: ClusterState, drain: Drain) -> DrainBlocker | None:
+    """Return a blocker that lasts up to the deadline, because without a group's last target all its requests fail."""
+    cause = why_last_target(cluster, drain.node)
+    if not cause or _gives_up_waiting_for_target(cluster, drain):
         return None
     command = "`aws elbv2 describe-target-health --target-group-arn ARN`"
     message = f"it stays in its load balancers, because {cause}; see: {command}"
-    return DrainBlocker(message, next_at=disruption.deadline, overdue_at=drain.began_at + wait_timeout(cluster))
+    return DrainBlocker(message, next_at=drain.disruption.deadline, overdue_at=drain.began_at + wait_timeout(cluster))
 
 
-def _new_target_wait(cluster: ClusterState, drain: Drain, awaits_new_node: bool) -> ExclusionWait | None:
-    """Return a wait until load balancers should have started to use the nodes that take over, else None."""
-    now = cluster.snapshot.now
-    deadline = drain.disruption.deadline
+def _gives_up_waiting_for_target(cluster: ClusterState, drain: Drain) -> bool:
+    is_ordered_by_user = drain.disruption.may_leave_pods_pending
+    # A deleted NodePool's drain normally waits for capacity. It evicts pods that have no other node only if this node
+    # keeps its own replacement from launching (maxNodes, maxPricePerHour).
+    blocks_own_replacement = drain.disruption.waits_after_pool_deletion and drain.evicts_stranded_pods
+    another_target_may_come = _awaits_new_node(cluster, drain) or cluster.once(_has_usable_or_starting_claim)
+    return (is_ordered_by_user or blocks_own_replacement) and not another_target_may_come
+
+
+def _new_target_wait(cluster: ClusterState, drain: Drain, exclude_by: datetime | None) -> ExclusionWait | None:
     message = "it stays in its load balancers until they start to send requests to the nodes that replace it"
-
-    # The load balancers in front of node ports cannot be asked, so a timer stands in for their health checks.
-    first_target_at = cluster.once(first_target_healthy_at) if cluster.once(has_node_ports) else now
-    if first_target_at is None:  # no other worker is a target yet
-        return ExclusionWait(DrainBlocker(message, next_at=deadline)) if awaits_new_node else None
-
-    replacements_at = max([now, *_replacements_healthy_at(cluster, drain)])
-    if deadline is not None:
-        # Other targets can carry the requests, so exclude the node while load balancers still have time to react.
-        replacements_at = min(replacements_at, deadline - reaction_time(cluster))
-    until = max(first_target_at, replacements_at)
-    if now >= until:
+    deadline = drain.disruption.deadline
+    takeover_at = takeover_expected_at(cluster, drain)
+    if takeover_at is None:  # no other worker is a target yet, so no timer runs
+        return ExclusionWait(DrainBlocker(message, next_at=deadline)) if _awaits_new_node(cluster, drain) else None
+    if cluster.snapshot.now >= takeover_at:
         return None
-    if deadline is None:
-        return ExclusionWait(DrainBlocker(message, next_at=until), ends_by_itself=True)
-    is_cut_short = until >= deadline or until == _exclusion_deadline(cluster, drain)
-    return ExclusionWait(DrainBlocker(message, next_at=min(until, deadline)), ends_by_itself=not is_cut_short)
+    ends_at = takeover_at if deadline is None else min(takeover_at, deadline)
+    ends_at_limit = ends_at in {exclude_by, deadline}
+    return ExclusionWait(DrainBlocker(message, next_at=ends_at), holds_local_pods=not ends_at_limit)
+
+
+def _pods_leaving_first(drain: Drain) -> list[Pod]:
+    """Leave out DaemonSet pods and pods that will stay Pending, which are evicted only after the requests stop."""
+    return [pod for pod in drain.pods_to_wait_for if not pod.is_tied_to_node and not drain.will_leave_pending(pod)]
+
+
+def _awaits_new_node(cluster: ClusterState, drain: Drain) -> bool:
+    """Return whether a pod needs capacity elsewhere, and no node can start it yet."""
+    return any(
+        pod.key not in drain.placements.ready_targets and needs_replacement_capacity(cluster, pod)
+        for pod in _pods_leaving_first(drain)
+    )
 
 
 def _has_usable_or_starting_claim(cluster: ClusterState) -> bool:
@@ -188,24 +179,3 @@ def _has_usable_or_starting_claim(cluster: ClusterState) -> bool:
         if not claim.is_true("Initialized") or (node is not None and node.ready == "True"):
             return True
     return False
-
-
-def _replacements_healthy_at(cluster: ClusterState, drain: Drain) -> Iterator[datetime]:
-    """Yield when load balancers should use each of the node's replacements that is not known to be healthy yet."""
-    claim = drain.disruption.claim
-    is_only_drain = cluster.once(draining_nodes).keys() <= {drain.node.name}
-    # Load balancers can spare a single node, and the underused nodes that consolidation removes.
-    if claim is None or drain.disruption.is_consolidation_without_deadline or is_only_drain:
-        return
-    groups = cluster.snapshot.target_groups or {}
-    arns = joined_groups(drain)
-    for replacement_name in replacement_names_of(claim):
-        replacement = cluster.claims_by_name.get(replacement_name)
-        if replacement is None:
-            continue
-        instance_id = cluster.instance_id_of_node(replacement.node_name)
-        if arns and all(arn in groups and instance_id in groups[arn].healthy for arn in arns):
-            continue
-        initialized_at = replacement.changed_at("Initialized")
-        if initialized_at is not None:
-            yield initialized_at + reaction_time(cluster)

@@ -9,20 +9,21 @@ from typing import Final
 
 from agent.core.draining.eviction_order import Drain, DrainBlocker
 from agent.core.draining.load_balancers.exclusion import exclusion_blocker
+from agent.core.draining.load_balancers.new_targets import first_target_expected_at
 from agent.core.draining.load_balancers.targets import (
-    LONGEST_DRAINING,
     exclusion_time,
-    first_target_healthy_at,
     is_excluded,
-    is_working_target,
     joined_groups,
     reaction_time,
+    waits_for_load_balancers,
 )
 from agent.core.state.cluster import ClusterState
 from agent.model.target_groups import group_name
 
 DEREGISTERED_WITHIN: Final = timedelta(minutes=5)
 """How much longer a node waits while it cannot be deregistered from a target group."""
+MAX_DEREGISTRATION_DELAY: Final = timedelta(hours=1)
+"""The longest deregistration delay that a target group can have."""
 
 
 def termination_blocker(cluster: ClusterState, drain: Drain) -> DrainBlocker | None:
@@ -30,11 +31,11 @@ def termination_blocker(cluster: ClusterState, drain: Drain) -> DrainBlocker | N
     if not is_excluded(drain.node):
         return exclusion_blocker(cluster, drain)
     excluded_at = exclusion_time(cluster, drain.node)
-    if excluded_at is None or not is_working_target(cluster, drain):
+    if excluded_at is None or not waits_for_load_balancers(cluster, drain):
         return None
-    if drain.disruption.may_leave_pods_pending and cluster.once(first_target_healthy_at) is None:
-        # The user has ordered the removal, and no node could take its requests. The next one may need its capacity.
-        return None
+    is_ordered_by_user = drain.disruption.may_leave_pods_pending
+    if is_ordered_by_user and cluster.once(first_target_expected_at) is None:
+        return None  # no other node could take its requests, and its replacement may need its capacity
 
     deadline = drain.disruption.deadline
     for cause, timeout_at in _causes_of_late_requests(cluster, drain, excluded_at):
@@ -62,4 +63,4 @@ def _causes_of_late_requests(
         yield "its target groups have not been read yet", reacted_at + DEREGISTERED_WITHIN
     for arn, group in groups.items():
         if cluster.instance_id_of_node(drain.node.name) in group.draining:
-            yield f"target group {group_name(arn)} is draining it", excluded_at + LONGEST_DRAINING
+            yield f"target group {group_name(arn)} is draining it", excluded_at + MAX_DEREGISTRATION_DELAY

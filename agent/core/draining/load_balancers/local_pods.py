@@ -9,7 +9,12 @@ as an eviction would. So a node may wait for its local pods (``exclusion``), and
 from agent.core.draining.eviction_order import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.load_balancers.exclusion import exclusion_wait
 from agent.core.draining.load_balancers.spare_replicas import can_wait_for_turn, has_replica_ahead, may_stop_serving
-from agent.core.draining.load_balancers.targets import exclusion_time, is_excluded, is_working_target, reaction_time
+from agent.core.draining.load_balancers.targets import (
+    exclusion_time,
+    is_excluded,
+    reaction_time,
+    waits_for_load_balancers,
+)
 from agent.core.draining.workloads.replica_roles import is_serving_replica
 from agent.core.draining.workloads.service_endpoints import (
     is_reached_via_own_node,
@@ -34,7 +39,7 @@ def eviction_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBloc
     if not is_excluded(drain.node):
         return _exclude_first_blocker(cluster, drain, pod)
     excluded_at = exclusion_time(cluster, drain.node)
-    if excluded_at is None or not is_working_target(cluster, drain):
+    if excluded_at is None or not waits_for_load_balancers(cluster, drain):
         return None
 
     if drain.disruption.claim is None:
@@ -64,7 +69,7 @@ def _exclude_first_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> Dra
     has_other_replicas = is_serving_replica(cluster, pod) and replicas_of(cluster, pod.owner_uid).size > 1
     if not has_other_replicas:
         return None
-    if not is_working_target(cluster, drain) or not can_wait_for_turn(cluster, drain.disruption):
+    if not waits_for_load_balancers(cluster, drain) or not can_wait_for_turn(cluster, drain.disruption):
         return None
 
     # The exclusion affects all local pods of the node, so each of their workloads must be ready for it.
@@ -82,7 +87,7 @@ def _exclude_first_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> Dra
         return None
     # Unless the node's wait ends by itself, the pod and its node might wait for each other.
     wait = exclusion_wait(cluster, drain)
-    return wait.blocker if wait is not None and wait.ends_by_itself else None
+    return wait.blocker if wait is not None and wait.holds_local_pods else None
 
 
 def _awaits_other_replica(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:

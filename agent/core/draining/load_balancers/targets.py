@@ -6,16 +6,17 @@ in.
 
 Joinery takes a node out with Kubernetes' exclusion label. That label without the annotation ``names.EXCLUDED_AT`` was
 set by somebody else, and nothing waits for it.
+
+A target group's instances are *registered*, and EC2 reports which are *healthy* or *unhealthy*. The *serving* ones
+answer its requests. A node is *in service* unless it is draining, excluded or NotReady, whatever EC2 still reports.
 """
 
 from collections.abc import Collection
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 from agent.core.draining.eviction_order import Drain
-from agent.core.draining.workloads.service_endpoints import (
-    has_node_ports,
-)
+from agent.core.draining.workloads.service_endpoints import has_node_ports
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import NodeDisruption
 from agent.model import names
@@ -23,8 +24,16 @@ from agent.model.kubernetes import Node, NodeClaim
 from agent.model.target_groups import TargetGroup, group_name, target_groups_in
 from agent.model.times import parse_time
 
-LONGEST_DRAINING: Final = timedelta(hours=1)
-"""The longest deregistration delay that a target group can have. ``exclusion_time`` trusts no time further ahead."""
+_MAX_TIME_AHEAD: Final = timedelta(hours=1)
+"""How far in the future a node's exclusion time may lie and still be trusted."""
+
+
+class _DependentGroup(NamedTuple):
+    """A target group that may have no working target without a certain node."""
+
+    arn: str
+    is_unreadable: bool
+    has_healthy_target: bool
 
 
 def is_load_balancer_target(cluster: ClusterState, claim: NodeClaim | None, node: Node) -> bool:
@@ -38,10 +47,11 @@ def is_load_balancer_target(cluster: ClusterState, claim: NodeClaim | None, node
             return False
         if cluster.target_groups_of(claim) or target_groups_in(claim.meta):
             return True
-    return cluster.once(has_node_ports) or bool(why_last_target(cluster, node))
+    # Without node ports, a group that Joinery does not manage may still use the node. That counts if it has no other.
+    return cluster.once(has_node_ports) or _dependent_group(cluster, node) is not None
 
 
-def is_working_target(cluster: ClusterState, drain: Drain) -> bool:
+def waits_for_load_balancers(cluster: ClusterState, drain: Drain) -> bool:
     """Return whether the drain waits for load balancers at all: they may use the node, and it is not dead."""
     disruption = drain.disruption
     return not disruption.skips_graceful_drain and is_load_balancer_target(cluster, disruption.claim, drain.node)
@@ -56,7 +66,7 @@ def exclusion_time(cluster: ClusterState, node: Node) -> datetime | None:
     """Return when Joinery excluded the node from load balancers, or None if it has not."""
     excluded_at = parse_time(node.meta.annotations.get(names.EXCLUDED_AT, ""))
     # A kubelet may edit its node's annotations, and a time far in the future would block the drain forever.
-    if excluded_at is None or excluded_at > cluster.snapshot.now + LONGEST_DRAINING:
+    if excluded_at is None or excluded_at > cluster.snapshot.now + _MAX_TIME_AHEAD:
         return None
     return excluded_at
 
@@ -86,48 +96,41 @@ def why_last_target(
         also_removed: The names of further nodes to be removed. Like draining and NotReady nodes, they do not count.
         pods_move: Whether the pods that answer the health check move to another node, and make that one healthy.
     """
+    group = _dependent_group(cluster, node, also_removed, pods_move=pods_move)
+    if group is None:
+        return ""
+    if group.is_unreadable:
+        return (
+            f"target group {group_name(group.arn)} cannot be read, so Joinery cannot tell whether the group has a "
+            "healthy target besides this node"
+        )
+    kind = "healthy target" if group.has_healthy_target else "target"
+    return f"target group {group_name(group.arn)} has no other {kind}"
+
+
+def has_other_target(cluster: ClusterState, node: Node, group: TargetGroup) -> bool:
+    """Return whether the group has a healthy target, besides this node, that remains in service."""
+    return _has_other_in_service(cluster, node, group.healthy)
+
+
+def _dependent_group(
+    cluster: ClusterState, node: Node, also_removed: Collection[str] = (), *, pods_move: bool = False
+) -> _DependentGroup | None:
+    """Return the first group whose last target the node is or may be, or None. See ``why_last_target``."""
     groups = cluster.snapshot.target_groups
     if not groups or not cluster.snapshot.settings.load_balancer_seconds:
-        return ""
+        return None
     claim = cluster.claim_of(node.name)
     instance_id = cluster.instance_id_of_node(node.name)
     for arn, group in groups.items():
         is_unreadable = bool(group.fault) and not group.is_gone
         if is_unreadable and claim is not None and arn in target_groups_in(claim.meta):
-            return (
-                f"target group {group_name(arn)} cannot be read, so Joinery cannot tell whether the group has a "
-                "healthy target besides this node"
-            )
+            return _DependentGroup(arn, is_unreadable=True, has_healthy_target=False)
         serving_ids = _serving_targets(cluster, group)
-        if instance_id not in serving_ids:
-            continue
-        possible_ids = group.registered if pods_move else serving_ids
-        if not any(
-            other != instance_id and _remains_in_service(cluster, other, also_removed) for other in possible_ids
-        ):
-            kind = "healthy target" if group.healthy else "target"
-            return f"target group {group_name(arn)} has no other {kind}"
-    return ""
-
-
-def has_other_target(cluster: ClusterState, node: Node, group: TargetGroup) -> bool:
-    """Return whether the group has a healthy target, besides this node, that remains in service."""
-    instance_id = cluster.instance_id_of_node(node.name)
-    return any(other != instance_id and _remains_in_service(cluster, other, ()) for other in group.healthy)
-
-
-def first_target_healthy_at(cluster: ClusterState) -> datetime | None:
-    """Return from when on load balancers should use some worker that is in service, or None if there is none."""
-    out_of_service = cluster.once(nodes_out_of_service)
-    healthy_times: list[datetime] = []
-    for state_node in cluster.state_nodes():
-        node = state_node.node
-        claim = state_node.claim
-        if node is None or node.name in out_of_service or cluster.is_control_plane(node):
-            continue
-        ready_at = claim.changed_at("Initialized") if claim is not None else node.ready_since
-        healthy_times.append(ready_at + reaction_time(cluster) if ready_at is not None else cluster.snapshot.now)
-    return min(healthy_times, default=None)
+        successor_ids = group.registered if pods_move else serving_ids
+        if instance_id in serving_ids and not _has_other_in_service(cluster, node, successor_ids, also_removed):
+            return _DependentGroup(arn, is_unreadable=False, has_healthy_target=bool(group.healthy))
+    return None
 
 
 def nodes_out_of_service(cluster: ClusterState) -> set[str]:
@@ -160,6 +163,13 @@ def _forwarded_ports(cluster: ClusterState) -> set[int]:
         if not service.is_local:
             ports.update(service.node_ports)
     return ports
+
+
+def _has_other_in_service(
+    cluster: ClusterState, node: Node, instance_ids: Collection[str], also_removed: Collection[str] = ()
+) -> bool:
+    own_id = cluster.instance_id_of_node(node.name)
+    return any(other != own_id and _remains_in_service(cluster, other, also_removed) for other in instance_ids)
 
 
 def _remains_in_service(cluster: ClusterState, instance_id: str, nodes_to_remove: Collection[str]) -> bool:
