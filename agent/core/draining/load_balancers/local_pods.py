@@ -2,9 +2,17 @@
 
 A "local pod" is one that load balancers reach only through its own node (``is_reached_via_own_node``): by a host port,
 or a Service with ``externalTrafficPolicy: Local``. Excluding its node from load balancers takes it out of service, just
-as an eviction would. So a node may wait for its local pods (``exclusion``), and they for its exclusion.
-``_exclude_first_blocker`` has to ensure that they never wait for each other.
+as an eviction would. It is evicted after three stages, each of which ends at a fixed time:
+
+1. Replicas on other draining nodes that are earlier in the eviction order move first, for at most ``wait_timeout``.
+2. The node waits for its exclusion. The pod waits with it only while that wait is a timer (``holds_local_pods``).
+3. The node is excluded, and load balancers get one ``reaction_time`` to stop using it.
+
+If the workload cannot spare the pod, the node's exclusion waits for the pod to move (``exclusion``). The pod then skips
+stages 2 and 3, so the two never wait for each other. Only a target group that the user manages can hold a pod longer.
 """
+
+from datetime import datetime
 
 from agent.core.draining.eviction_order import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.load_balancers.exclusion import exclusion_wait
@@ -34,19 +42,38 @@ def eviction_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBloc
 
     Without the pod, the node would drop its share of the requests until its health check has failed.
     """
-    if not (pod.ready and is_reached_via_own_node(cluster, pod)):
+    is_serving_locally = pod.ready and is_reached_via_own_node(cluster, pod)
+    if not is_serving_locally or not waits_for_load_balancers(cluster, drain):
         return None
     if not is_excluded(drain.node):
-        return _exclude_first_blocker(cluster, drain, pod)
+        return _blocker_before_exclusion(cluster, drain, pod)
     excluded_at = exclusion_time(cluster, drain.node)
-    if excluded_at is None or not waits_for_load_balancers(cluster, drain):
-        return None
+    if excluded_at is None:
+        return None  # somebody other than Joinery has set the label, so there is no reaction to wait for
+    return _blocker_after_exclusion(cluster, drain, pod, excluded_at)
 
-    if drain.disruption.claim is None:
+
+def _blocker_before_exclusion(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:
+    """Return the blocker of stage 1 or 2, or None if the pod has to move while its node still gets requests."""
+    has_other_replicas = is_serving_replica(cluster, pod) and replicas_of(cluster, pod.owner_uid).size > 1
+    if not has_other_replicas or not can_wait_for_turn(cluster, drain.disruption):
+        return None  # no other replica could serve meanwhile, or the node has no time to wait for one
+    if (times_out_at := _other_replicas_timeout(cluster, drain)) is not None:
+        message = f"pod {pod.key} keeps serving until its replicas on other nodes have finished moving"
+        return DrainBlocker(message, next_at=times_out_at)
+    if not may_stop_serving(cluster, drain, pod):
+        return None  # the exclusion waits for this pod to move
+    wait = exclusion_wait(cluster, drain)
+    return wait.blocker if wait is not None and wait.holds_local_pods else None
+
+
+def _blocker_after_exclusion(
+    cluster: ClusterState, drain: Drain, pod: Pod, excluded_at: datetime
+) -> DrainBlocker | None:
+    """Return the blocker of stage 3, or None."""
+    if drain.disruption.claim is None and (advice := _deregistration_advice(cluster, drain.node, pod)):
         # Only the user can deregister a node that Joinery did not launch, so this blocker is overdue at once.
-        advice = _deregistration_advice(cluster, drain.node, pod)
-        if advice:
-            return DrainBlocker(advice, overdue_at=excluded_at)
+        return DrainBlocker(advice, overdue_at=excluded_at)
 
     requests_end_at = excluded_at + reaction_time(cluster)
     if cluster.snapshot.now >= requests_end_at:
@@ -61,33 +88,17 @@ def eviction_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBloc
     )
 
 
-def _exclude_first_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:
-    """Return a blocker for one of several replicas if its node can soon be excluded before the eviction, else None.
+def _other_replicas_timeout(cluster: ClusterState, drain: Drain) -> datetime | None:
+    """Return until when the node waits for the replicas of one of its local pods, or None if it does not.
 
-    Each of these blockers ends by itself. If the node cannot be excluded first, its pods move while it gets traffic.
+    The exclusion affects all local pods of the node, so each of their workloads must be ready for it.
     """
-    has_other_replicas = is_serving_replica(cluster, pod) and replicas_of(cluster, pod.owner_uid).size > 1
-    if not has_other_replicas:
-        return None
-    if not waits_for_load_balancers(cluster, drain) or not can_wait_for_turn(cluster, drain.disruption):
-        return None
-
-    # The exclusion affects all local pods of the node, so each of their workloads must be ready for it.
-    for local_pod in drain.pods_to_move:
-        if not (is_reached_via_own_node(cluster, local_pod) and is_serving_replica(cluster, local_pod)):
-            continue
-        times_out_at = last_change(replicas_of(cluster, local_pod.owner_uid), drain.began_at) + wait_timeout(cluster)
-        if cluster.snapshot.now < times_out_at and _awaits_other_replica(cluster, drain, local_pod):
-            return DrainBlocker(
-                f"pod {pod.key} keeps serving until its replicas on other nodes have finished moving",
-                next_at=times_out_at,
-            )
-
-    if not may_stop_serving(cluster, drain, pod):
-        return None
-    # Unless the node's wait ends by itself, the pod and its node might wait for each other.
-    wait = exclusion_wait(cluster, drain)
-    return wait.blocker if wait is not None and wait.holds_local_pods else None
+    for pod in drain.pods_to_move:
+        if is_reached_via_own_node(cluster, pod) and is_serving_replica(cluster, pod):
+            times_out_at = last_change(replicas_of(cluster, pod.owner_uid), drain.began_at) + wait_timeout(cluster)
+            if cluster.snapshot.now < times_out_at and _awaits_other_replica(cluster, drain, pod):
+                return times_out_at
+    return None
 
 
 def _awaits_other_replica(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
