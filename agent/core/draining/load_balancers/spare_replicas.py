@@ -2,16 +2,19 @@
 
 Such a pod stops serving when its node is excluded from load balancers. If several draining nodes have replicas of one
 workload, they take turns, in the order in which ``replica_turns`` evicts those pods.
+
+For example, nodes A and B are draining, and each has one of two replicas. A's is first, so it counts on B's to keep
+serving, and can be spared. B's does not count on A's, and can be spared only when A's replacement takes requests.
 """
+
+from typing import NamedTuple
 
 from agent.core.draining.eviction_order import Drain, wait_timeout
 from agent.core.draining.hand_overs import drain_hand_overs, released_pods
 from agent.core.draining.load_balancers.targets import draining_nodes, nodes_out_of_service
 from agent.core.draining.turns.queue_order import queue_position
 from agent.core.draining.workloads.replica_roles import is_serving_replica
-from agent.core.draining.workloads.service_endpoints import (
-    takes_requests_at,
-)
+from agent.core.draining.workloads.service_endpoints import takes_requests_at
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction, protected_until
 from agent.core.scheduling.pod_classification import is_active
@@ -20,43 +23,52 @@ from agent.core.state.node_disruptions import NodeDisruption
 from agent.model.kubernetes import Pod
 
 
+class _DrainingReplica(NamedTuple):
+    pod: Pod
+    disruption: NodeDisruption
+
+
 def may_stop_serving(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
-    """Return whether this local pod's workload can spare it, so that its node may be excluded.
-
-    The pod must be free to move, and all other replicas must serve from other nodes.
-    """
-    if _is_eviction_forbidden(cluster, pod):
-        return False
+    """Return whether the workload can spare this local pod of a draining node, so that the node may be excluded."""
     if released_pods.is_released(pod):
-        # In a hand-over, a single replica serves until its replacement does.
-        return drain_hand_overs.released_pod_blocker(cluster, drain, pod) is None
-    if not is_serving_replica(cluster, pod) or pod.key not in drain.placements.ready_targets:
+        # In a hand-over, a single replica has been released from its controller, and serves until its replacement does.
+        is_forbidden = _is_eviction_forbidden(cluster, pod)
+        return not is_forbidden and drain_hand_overs.released_pod_blocker(cluster, drain, pod) is None
+    if not _is_free_to_move(cluster, drain, pod) or not is_serving_replica(cluster, pod):
         return False
-
+    # All other replicas must serve, and at least one, so that the workload is never left without any.
     needed_count = max(1, replicas_of(cluster, pod.owner_uid).size - 1)
-    other_replicas = cluster.once(_ready_replicas_in_service, pod.owner_uid)
-    if can_wait_for_turn(cluster, drain.disruption) and not has_replica_ahead(cluster, drain, pod):
-        # This pod is first, so replicas on other draining nodes count too. Or else two nodes would wait for each other.
-        later_replicas = [
-            replica
-            for replica, disruption in cluster.once(_draining_replicas, pod.owner_uid)
-            if can_wait_for_turn(cluster, disruption) and replica.node_name != pod.node_name
-        ]
-        other_replicas = [*other_replicas, *later_replicas]  # a new list, because the first is cached
-    if len(other_replicas) < needed_count:
-        return False  # a shortcut for speed, because many draining replicas get here
+    return _enough_take_requests(cluster, drain, _replicas_that_keep_serving(cluster, drain, pod), needed_count)
 
-    now = cluster.snapshot.now
-    available_times = (takes_requests_at(cluster, replica, drain.node) for replica in other_replicas)
-    return sum(time is not None and time <= now for time in available_times) >= needed_count
+
+def _replicas_that_keep_serving(cluster: ClusterState, drain: Drain, pod: Pod) -> list[Pod]:
+    """Return the ready replicas that the pod can count on. It is not among them, because its own node is draining."""
+    in_service = cluster.once(_ready_replicas_in_service, pod.owner_uid)
+    has_first_turn = can_wait_for_turn(cluster, drain.disruption) and not has_replica_ahead(cluster, drain, pod)
+    if not has_first_turn:
+        return in_service
+    # If the first did not count on those that wait behind it, two nodes would wait for each other.
+    waiting_behind = [
+        other.pod
+        for other in cluster.once(_draining_replicas, pod.owner_uid)
+        if can_wait_for_turn(cluster, other.disruption) and other.pod.node_name != pod.node_name
+    ]
+    return in_service + waiting_behind
+
+
+def _enough_take_requests(cluster: ClusterState, drain: Drain, replicas: list[Pod], needed_count: int) -> bool:
+    if len(replicas) < needed_count:
+        return False  # a shortcut for speed, because many draining replicas get here
+    available_times = (takes_requests_at(cluster, replica, drain.node) for replica in replicas)
+    return sum(time is not None and time <= cluster.snapshot.now for time in available_times) >= needed_count
 
 
 def has_replica_ahead(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
     """Return whether a replica on another draining node is free to move, and has its turn before this one."""
-    for replica, _ in cluster.once(_draining_replicas, pod.owner_uid):
-        if replica.node_name == pod.node_name:
+    for other in cluster.once(_draining_replicas, pod.owner_uid):
+        if other.pod.node_name == pod.node_name:
             return False  # the list is in eviction order, so all further replicas come later
-        if replica.key in drain.placements.ready_targets and not _is_eviction_forbidden(cluster, replica):
+        if _is_free_to_move(cluster, drain, other.pod):
             return True
     return False
 
@@ -72,19 +84,24 @@ def can_wait_for_turn(cluster: ClusterState, disruption: NodeDisruption) -> bool
     return deadline is None or cluster.snapshot.now + wait_timeout(cluster) < deadline
 
 
+def _is_free_to_move(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
+    """Return whether this cycle's plan has a node on which the pod could start now, and it may be evicted."""
+    return pod.key in drain.placements.ready_targets and not _is_eviction_forbidden(cluster, pod)
+
+
 def _is_eviction_forbidden(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether an annotation or a PodDisruptionBudget forbids the pod's eviction now."""
     return protected_until(pod, cluster.snapshot.now) is not None or bool(pdbs_blocking_eviction(cluster, pod))
 
 
-def _draining_replicas(cluster: ClusterState, owner_uid: str) -> list[tuple[Pod, NodeDisruption]]:
+def _draining_replicas(cluster: ClusterState, owner_uid: str) -> list[_DrainingReplica]:
     """Return the workload's ready pods on draining nodes, each with its node's disruption, in eviction order."""
     disruptions = cluster.once(draining_nodes)
     replicas = []
     for pod in replicas_of(cluster, owner_uid).pods:
         if pod.ready and is_active(pod) and pod.node_name and pod.node_name in disruptions:
-            replicas.append((pod, disruptions[pod.node_name]))
-    return sorted(replicas, key=lambda replica: queue_position(cluster, *replica))
+            replicas.append(_DrainingReplica(pod, disruptions[pod.node_name]))
+    return sorted(replicas, key=lambda replica: queue_position(cluster, replica.pod, replica.disruption))
 
 
 def _ready_replicas_in_service(cluster: ClusterState, owner_uid: str) -> list[Pod]:
