@@ -19,7 +19,7 @@ from agent.core.consolidation.serving_replicas import (
 )
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.full_node_taints import nodes_tainted_during_moves
-from agent.core.memory_usage.full_node_avoidance import prefers_untainted
+from agent.core.scheduling.full_node_avoidance import prefers_untainted
 from agent.core.scheduling.node_fit import pod_fits_node, unrequested_capacity_of
 from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.model.kubernetes import Node, Pod

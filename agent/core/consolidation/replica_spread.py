@@ -16,12 +16,9 @@ from agent.core.consolidation.serving_replicas import (
     protected_replicas_by_workload,
 )
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.draining.untainted_full_workers import (
-    prefers_untainted,
-    required_spreading_keys,
-    workers_exempt_from_taint,
-)
+from agent.core.draining.untainted_full_workers import workers_exempt_from_taint
 from agent.core.memory_usage.full_nodes import find_full_nodes
+from agent.core.scheduling.full_node_avoidance import prefers_untainted, required_spreading_keys
 from agent.core.scheduling.node_affinity import with_node_requirement
 from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.state.cluster import ClusterState, nodes_by_name

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from agent.core.draining.single_replica_blockers import is_serving
 from agent.core.draining.workloads.workload_replicas import replicas_of
-from agent.core.memory_usage.full_node_avoidance import avoids_full_nodes, is_candidate_node
 from agent.core.memory_usage.full_nodes import free_bytes
+from agent.core.scheduling.full_node_avoidance import avoids_full_nodes, is_candidate_node
 from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.scheduling.taints import tolerates
 from agent.core.state.cluster import ClusterState
@@ -42,7 +42,6 @@ class _WorkerGroup(NamedTuple):
 class _SchedulableNodes(NamedTuple):
     fixed: list[Node]
     launched: list[Node]
-    """The nodes that Joinery has launched."""
 
 
 def workers_exempt_from_taint(
@@ -53,11 +52,7 @@ def workers_exempt_from_taint(
 ) -> set[NodeName]:
     """Return those of the full nodes that get no taint, so that all replicas have two nodes to choose from.
 
-    Args:
-        cluster: The current state.
-        full_nodes: The names of the nodes that would get the taint.
-        draining_nodes: The names of nodes that are being drained, and so cannot be chosen.
-        moving_pods: Pods that are about to be rescheduled. A worker that they could overfill is not exempted.
+    ``draining_nodes`` cannot be chosen. ``moving_pods`` are about to be rescheduled, and must not overfill a worker.
     """
     groups = _scarce_groups(cluster, full_nodes, draining_nodes)
     exempt_nodes: set[NodeName] = set()
@@ -80,7 +75,7 @@ def _scarce_groups(
     groups: list[_WorkerGroup] = []
     for pod in _samples_without_launched_node(cluster, draining_nodes):
         not_full = _candidates(cluster, pod, other_workers, limit=2)  # two are enough to keep replicas apart
-        if len(not_full) < 2:
+        if len(not_full) <= 1:
             groups.append(_WorkerGroup(not_full, _candidates(cluster, pod, full_workers)))
     return groups
 

@@ -23,15 +23,10 @@ from agent.model.kubernetes import NodeClaim, Pod
 
 
 class _Wait(Enum):
-    """The state of a drain that only waits."""
-
     PARTLY_RETAINED = auto()
-    EMPTIED = auto()
-    """No pod is left to move. It waits for a Longhorn replica, work, late requests, or a possible rollback."""
-    PROTECTED_PODS = auto()
-    """None of the remaining pods will be evicted, and there is no deadline."""
-    DEADLINE = auto()
-    """None of the remaining pods will be evicted, but a deadline will delete them."""
+    EMPTIED = auto()  # no pod is left to move, but something else keeps the node
+    PROTECTED_PODS = auto()  # no remaining pod will be evicted, and there is no deadline
+    DEADLINE = auto()  # a deadline will delete protected pods, which must not happen on many nodes at once
 
 
 def waits_only_for_work(cluster: ClusterState, claim: NodeClaim) -> bool:
@@ -45,17 +40,12 @@ def is_exempt_from_budgets(cluster: ClusterState, claim: NodeClaim) -> bool:
     drain = drain_of(cluster, claim)
     if drain is None:
         return claim.node_name in cluster.retained_nodes
-    match _wait_of(cluster, drain):
-        case _Wait.PARTLY_RETAINED | _Wait.PROTECTED_PODS:
-            return True
-        case _Wait.EMPTIED:
-            # Until kube-scheduler has tried the replacement of a single replica from this node, the capacity that it
-            # will take still looks free. The next node might then be removed without a replacement.
-            return drain.node.name not in cluster.once(awaited_replacements.unplanned_replacement_deadlines)
-        case _Wait.DEADLINE:
-            return False  # protected pods must not be deleted on many nodes at once
-        case None:
-            return False
+    wait = _wait_of(cluster, drain)
+    if wait is _Wait.EMPTIED:
+        # Until kube-scheduler has tried the replacement of a single replica from this node, the capacity that it
+        # will take still looks free. The next node might then be removed without a replacement.
+        return drain.node.name not in cluster.once(awaited_replacements.unplanned_replacement_deadlines)
+    return wait in {_Wait.PARTLY_RETAINED, _Wait.PROTECTED_PODS}
 
 
 def is_exempt_from_repair_budget(cluster: ClusterState, claim: NodeClaim) -> bool:

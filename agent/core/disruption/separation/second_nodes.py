@@ -20,11 +20,11 @@ from msgspec.structs import replace
 from agent.core.disruption_blockers.colocated_replicas import ColocatedReplicas
 from agent.core.disruption_blockers.serving_workers import is_ready_and_not_disrupted
 from agent.core.lifecycle.pod_network_readiness import nodes_with_broken_network
-from agent.core.memory_usage.full_node_avoidance import is_candidate_node
 from agent.core.memory_usage.full_nodes import find_full_nodes
 from agent.core.provisioning.provisioner import may_launch
 from agent.core.provisioning.scheduler import schedule
 from agent.core.provisioning.scheduler_input import build_scheduling_input
+from agent.core.scheduling.full_node_avoidance import is_candidate_node
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
 from agent.core.scheduling.node_affinity import with_node_requirement
 from agent.core.scheduling.node_fit import free_capacity_of

@@ -24,11 +24,7 @@ from agent.core.draining.load_balancers.targets import (
     waits_for_load_balancers,
 )
 from agent.core.draining.workloads.replica_roles import is_serving_replica
-from agent.core.draining.workloads.service_endpoints import (
-    is_reached_via_own_node,
-    takes_requests_at,
-    target_groups_of,
-)
+from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node, takes_requests_at, target_groups_of
 from agent.core.draining.workloads.workload_recovery import last_change
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.state.cluster import ClusterState
@@ -50,7 +46,7 @@ def eviction_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBloc
     excluded_at = exclusion_time(cluster, drain.node)
     if excluded_at is None:
         return None  # somebody other than Joinery has set the label, so there is no reaction to wait for
-    return _blocker_after_exclusion(cluster, drain, pod, excluded_at)
+    return _reaction_blocker(cluster, drain, pod, excluded_at)
 
 
 def _blocker_before_exclusion(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:
@@ -67,10 +63,7 @@ def _blocker_before_exclusion(cluster: ClusterState, drain: Drain, pod: Pod) -> 
     return wait.blocker if wait is not None and wait.holds_local_pods else None
 
 
-def _blocker_after_exclusion(
-    cluster: ClusterState, drain: Drain, pod: Pod, excluded_at: datetime
-) -> DrainBlocker | None:
-    """Return the blocker of stage 3, or None."""
+def _reaction_blocker(cluster: ClusterState, drain: Drain, pod: Pod, excluded_at: datetime) -> DrainBlocker | None:
     if drain.disruption.claim is None and (advice := _deregistration_advice(cluster, drain.node, pod)):
         # Only the user can deregister a node that Joinery did not launch, so this blocker is overdue at once.
         return DrainBlocker(advice, overdue_at=excluded_at)

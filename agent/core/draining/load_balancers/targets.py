@@ -25,12 +25,9 @@ from agent.model.target_groups import TargetGroup, group_name, target_groups_in
 from agent.model.times import parse_time
 
 _MAX_TIME_AHEAD: Final = timedelta(hours=1)
-"""How far in the future a node's exclusion time may lie and still be trusted."""
 
 
 class _DependentGroup(NamedTuple):
-    """A target group that may have no working target without a certain node."""
-
     arn: str
     is_unreadable: bool
     has_healthy_target: bool
@@ -82,19 +79,13 @@ def joined_groups(drain: Drain) -> tuple[str, ...]:
     return target_groups_in(claim.meta) if claim is not None else ()
 
 
-# Are there other targets?
-
-
 def why_last_target(
     cluster: ClusterState, node: Node, also_removed: Collection[str] = (), *, pods_move: bool = False
 ) -> str:
     """Return a message if a target group would have no healthy target without this node, else "".
 
-    Args:
-        cluster: The current state.
-        node: The node that is to be removed.
-        also_removed: The names of further nodes to be removed. Like draining and NotReady nodes, they do not count.
-        pods_move: Whether the pods that answer the health check move to another node, and make that one healthy.
+    The nodes named in ``also_removed`` do not count as targets. With ``pods_move``, any registered target counts,
+    because the pods that answer the health check move to another node, and make that one healthy.
     """
     group = _dependent_group(cluster, node, also_removed, pods_move=pods_move)
     if group is None:

@@ -27,10 +27,10 @@ from agent.core.draining.workloads.service_endpoints import is_reached_via_own_n
 from agent.core.forecast.fixed_workers.spot_and_burstable_warnings import instance_warnings
 from agent.core.forecast.limits_above_node_memory import describe_limit_above_node_memory, node_memory_by_pod
 from agent.core.memory_usage.effective_requests import with_used_memory
-from agent.core.memory_usage.full_node_avoidance import prefers_untainted
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.scheduling.do_not_disrupt import POD_PROTECTIONS, find_protecting_annotation, is_annotated_safe_to_evict
 from agent.core.scheduling.eviction_rules import find_pdbs_of, may_be_evicted
+from agent.core.scheduling.full_node_avoidance import prefers_untainted
 from agent.core.scheduling.pod_classification import is_active, is_reschedulable
 from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.core.state.local_volumes import describe_blocking_data
