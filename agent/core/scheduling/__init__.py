@@ -7,7 +7,8 @@ run elsewhere.
 Start with ``requirements``, the set algebra of node labels. Then read ``node_fit``, which checks one pod against one
 node.
 
-* A pod and a node: ``node_affinity``, ``taints``, ``volumes``, ``volume_limits`` and ``daemonsets``.
+* A pod and a node: ``node_affinity``, ``taints``, ``full_node_avoidance``, ``volumes``, ``volume_limits`` and
+  ``daemonsets``.
 * Rules between pods: ``selectors`` gives each pod selector a number. ``hostname_constraints`` counts the matching pods
   per node, and ``topology`` per zone or other domain. ``selector_index`` finds the selectors that match a pod.
 * A whole scheduling run: ``input_and_result`` defines its interface. ``preference_relaxation`` and ``equivalent_pods``

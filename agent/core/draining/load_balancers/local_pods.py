@@ -9,7 +9,7 @@ as an eviction would. It is evicted after three stages, each of which ends at a 
 3. The node is excluded, and load balancers get one ``reaction_time`` to stop using it.
 
 If the workload cannot spare the pod, the node's exclusion waits for the pod to move (``exclusion``). The pod then skips
-stages 2 and 3, so the two never wait for each other. Only a target group that the user manages can hold a pod longer.
+stage 2, so the two never wait for each other. Only a target group that the user manages can hold a pod longer.
 """
 
 from datetime import datetime
