@@ -4,7 +4,8 @@ Start with ``provisioner``, which collects those pods and has ``scheduler_input`
 them. It calls ``all_or_nothing_gangs``, which calls ``pod_priority``, which calls ``scheduler``. The other modules
 serve these four:
 
-* One run of the scheduler: ``scheduling_run`` sets it up, and ``run_result`` builds its result.
+* One run of the scheduler: ``scheduling_run`` is its state, ``scheduler_steps`` has its steps, and ``run_result``
+  builds its result.
 * Capacity that no pending pod asks for: ``headroom``, ``capacity_buffers``, ``static_pools``,
   ``provisioning_requests``, ``provisioning_request_status`` and ``booked_nodes``.
 * Constraints and tolerations that are added to pods before scheduling: ``gang_placement``, ``dedicated_job_nodes``,
