@@ -20,7 +20,7 @@ from agent.kube.raw_objects import uid_of_cluster
 from agent.kube.state_configmap import read_state_configmap
 from agent.manifests import ParsedNodeClass
 from agent.model import names
-from agent.model.baking import BAKED_CONDITION, NOT_BAKED_REASONS
+from agent.model.baking.condition import BAKED_CONDITION, NOT_BAKED_REASONS
 from agent.model.kubernetes import Condition, NodePool
 from agent.model.messages.quoting import shell_quote
 from agent.model.reasons import pluralize

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.model.baking import BASE_IMAGE, BakeRecord, read_bake_records
+from agent.model.baking.records import BASE_IMAGE, BakeRecord, read_bake_records
 
 STORED = (
     '{"amd64":{"at":"2026-12-26T08:00:00Z","bake":"0123-4567-20261226075000","failure":"no node","generation":3,'
@@ -29,7 +29,7 @@ def test_an_image_that_was_under_suspicion_is_no_longer_proven():
         {"joinery.sh/bakes": STORED.replace('"tries":2', f'"proven":"ami-2",{suspicion}')}
     ).values()
 
-    assert (proven.proven_image, suspected.proven_image, suspected.suspicion) == ("ami-2", "", None)
+    assert (proven.proven_image, suspected.proven_image, suspected.obsolete_suspicion) == ("ami-2", "", None)
 
 
 def test_tested_image_remains_proven_and_retains_its_start_times():
@@ -40,5 +40,5 @@ def test_tested_image_remains_proven_and_retains_its_start_times():
 
     assert msgspec.json.encode(records).decode() == annotations["joinery.sh/bakes"]
     record = records["amd64"]
-    assert (record.proven_image, record.test) == ("ami-b0000005", "worker-scalable-fptjw-bake-test")
+    assert (record.proven_image, record.last_test_claim) == ("ami-b0000005", "worker-scalable-fptjw-bake-test")
     assert (record.median_start_seconds("ami-b0000005"), record.median_start_seconds(BASE_IMAGE)) == (47, 102)

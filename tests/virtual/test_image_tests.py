@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from agent.model import names
-from agent.model.baking import read_bake_records
+from agent.model.baking.records import read_bake_records
 from agent.model.ec2 import Image
 from agent.report.status import status_text
 from tests.daemon.faults.playing import BOTH, HOUR, Wire, cluster, ours, running, settled
@@ -170,7 +170,7 @@ def test_bakes_back_off_if_baked_images_are_no_faster():
         for _ in range(6):
             until(world, "ImageRejected")
             again = datetime.fromisoformat(condition(world)["message"].split("again at ")[1][:16] + "Z")
-            pauses.append(round((again - record(world).at).total_seconds() / DAY))
+            pauses.append(round((again - record(world).began_or_failed_at).total_seconds() / DAY))
             stored = json.loads(world.cluster.get(f"/{CLASSES}/{CLASS}")["metadata"]["annotations"][names.BAKES])
             store_record(world, **stored["amd64"] | {"at": EPOCH.replace(year=2000).isoformat()})
             until(world, "Baking", 2 * HOUR)
@@ -412,7 +412,12 @@ def test_an_image_of_release_0_12_stays_in_use_only_if_a_node_had_proven_it(stor
         until(world, "Baked")
         world.run(120)
         last = record(world)
-        kept = {"bake": last.bake, "at": last.at.isoformat(), "image": last.image, "request": last.request}
+        kept = {
+            "bake": last.bake,
+            "at": last.began_or_failed_at.isoformat(),
+            "image": last.image,
+            "request": last.handled_request,
+        }
         store_record(world, **kept, **json.loads(json.dumps(stored).replace("IMAGE", last.image)))
         assert (new_node_image(world) == last.image) is is_used
         until(world, "Baked")

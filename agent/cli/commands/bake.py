@@ -26,7 +26,8 @@ from agent.kube.errors import KubeError
 from agent.kube.raw_objects import list_items
 from agent.manifests import ParsedNodeClass, parse_node_class
 from agent.model import names
-from agent.model.baking import BAKED_CONDITION, BASE_IMAGE, IN_PROGRESS_REASONS, BakeRecord, read_bake_records
+from agent.model.baking.condition import BAKED_CONDITION, IN_PROGRESS_REASONS
+from agent.model.baking.records import BASE_IMAGE, BakeRecord, BakeState, read_bake_records
 from agent.model.kubernetes import Condition
 from agent.model.messages.quoting import shell_quote
 from agent.report.problems.missing_leader import START_DAEMON_ADVICE, read_no_leader_message
@@ -220,8 +221,8 @@ def _bake_progress(node_class: ParsedNodeClass, request_id: str) -> _Progress:
 
     # Until the daemon has picked up the request, the records describe an earlier bake. A later request, by somebody
     # else, starts the same bakes, so it counts too.
-    is_picked_up = bool(records) and all(record.request >= request_id for record in records)
-    is_building = any(not record.image and not record.failure for record in records)
+    is_picked_up = bool(records) and all(record.handled_request >= request_id for record in records)
+    is_building = any(record.state is BakeState.RUNNING for record in records)
     if not is_picked_up or is_building:
         return _Progress("", _Outcome.RUNNING)
     if failures := [record.failure for record in records if record.failure]:

@@ -6,7 +6,7 @@ It never joins the cluster. A *test node* does join, either to test an image or 
 
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.baking import read_bake_records
+from agent.model.baking.records import read_bake_records
 from agent.model.ec2 import Instance
 from agent.model.kubernetes import NodeClaim
 

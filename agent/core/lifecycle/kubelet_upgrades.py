@@ -15,7 +15,7 @@ from typing import Final
 
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.baking import base_image_of
+from agent.model.baking.inventory import base_image_of
 from agent.model.kubernetes import Node, NodePool
 from agent.model.messages.quoting import shell_quote
 from agent.model.names import PoolName

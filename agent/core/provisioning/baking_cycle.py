@@ -17,7 +17,8 @@ from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import Action
-from agent.model.baking import BakingState, read_bake_records
+from agent.model.baking.inventory import BakingState
+from agent.model.baking.records import BakeState, read_bake_records
 from agent.model.ec2 import NodeClass
 from agent.model.kubernetes import NodeClaim, Pod
 
@@ -94,7 +95,7 @@ def _open_bake_ids(node_classes: Iterable[NodeClass]) -> set[str]:
     bake_ids: set[str] = set()
     for node_class in node_classes:
         records = read_bake_records(node_class.meta.annotations).values()
-        bake_ids.update(record.bake for record in records if image_bakes.is_bake_running(record))
+        bake_ids.update(record.bake for record in records if record.state is BakeState.RUNNING)
     return bake_ids
 
 

@@ -21,7 +21,8 @@ from agent.core.provisioning.limits import LAUNCH_RATE_WINDOW
 from agent.core.provisioning.provisioner import may_launch
 from agent.core.state.cluster import object_ref
 from agent.model import actions, names
-from agent.model.baking import BakeRecord
+from agent.model.baking.bake_ids import format_bake_id
+from agent.model.baking.records import BakeRecord
 from agent.model.ec2 import FleetOverride, Instance, NodeClass
 from agent.model.reasons import Reason
 
@@ -126,29 +127,18 @@ def _new_record(
     previous: BakeRecord | None,
     most_expensive: FleetOverride,
 ) -> BakeRecord:
-    """Return the record of a bake that begins now. It keeps what ``previous`` knows about the earlier images.
-
-    Every field that is not listed here is reset, including one that is added to ``BakeRecord`` later.
-    """
-    is_requested = is_bake_requested(node_class, previous)
-    if previous is None:
-        previous = BakeRecord(bake="", at=cycle.now)
-    is_retry = bool(previous.failure) and previous.generation == node_class.meta.generation
-    return BakeRecord(
-        bake=f"{recipe.id}-{cycle.now:%Y%m%d%H%M%S}",  # ``recipe_part_of_bake_id`` parses this
-        at=cycle.now,
+    """Return the record of a bake that begins now. It keeps what ``previous`` knows about the earlier images."""
+    record = BakeRecord(
+        bake=format_bake_id(recipe.id, cycle.now),
+        began_or_failed_at=cycle.now,
         offering=(most_expensive.instance_type, most_expensive.zone),
-        tries=previous.tries + 1 if is_retry else 1,
         generation=node_class.meta.generation,
-        request=node_class.meta.annotations.get(names.BAKE_NOW, ""),
-        is_asked=is_requested,
-        # Rejected images are forgotten once they no longer exist.
-        rejected_images=tuple(image.id for image in cycle.baking.images if image.id in previous.rejected_images),
-        proven_image=previous.proven_image,
-        starts=previous.starts,
-        test=previous.test,
-        tested_at=previous.tested_at,
+        handled_request=node_class.meta.annotations.get(names.BAKE_NOW, ""),
+        is_user_requested=is_bake_requested(node_class, previous),
     )
+    if previous is None:
+        return record
+    return record.with_history_of(previous, existing_images=[image.id for image in cycle.baking.images])
 
 
 def launch_test_node(
@@ -161,8 +151,7 @@ def launch_test_node(
     are_records_saved: bool,
 ) -> Reason | None:
     """Plan the launch of a test node. Return what blocks it, or None if it is planned or only delayed briefly."""
-    # ``is_bake_requested`` is False once the bake has begun. ``is_asked`` remembers that `joinery bake` started it.
-    if blocker := _why_baking_is_blocked(cycle, node_class, recipe, is_requested=record.is_asked):
+    if blocker := _why_baking_is_blocked(cycle, node_class, recipe, is_requested=record.is_user_requested):
         return blocker
     if cycle.pods_hit_cluster_limit:
         return Reason(
@@ -273,7 +262,7 @@ def _baking_instances_of(cycle: BakingCycle, node_class: NodeClass) -> list[Inst
 def is_bake_requested(node_class: NodeClass, record: BakeRecord | None) -> bool:
     """Return whether `joinery bake` has asked for a bake that has not begun."""
     request = node_class.meta.annotations.get(names.BAKE_NOW, "")
-    handled_request = record.request if record is not None else ""
+    handled_request = record.handled_request if record is not None else ""
     return bool(request) and request != handled_request
 
 

@@ -34,7 +34,9 @@ from agent.kube import api_paths
 from agent.manifests import ParsedNodeClass
 from agent.model import actions as a
 from agent.model import names
-from agent.model.baking import BAKED_CONDITION, BakedImage, BakeRecord, read_bake_records
+from agent.model.baking.condition import BAKED_CONDITION
+from agent.model.baking.inventory import BakedImage
+from agent.model.baking.records import BakeRecord, read_bake_records
 from agent.model.ec2 import CapacityError, LaunchRequest
 from agent.model.inputs.action_result import ActionResult
 from agent.model.kubernetes import Condition
@@ -213,7 +215,7 @@ def _record_bake_failure(context: EffectContext, class_name: str, bake_id: str, 
     records = dict(read_bake_records(node_class.meta.annotations))
     for architecture, record in records.items():
         if record.bake == bake_id:
-            records[architecture] = msgspec.structs.replace(record, failure=failure, at=context.clock())
+            records[architecture] = msgspec.structs.replace(record, failure=failure, began_or_failed_at=context.clock())
     write_bake_records(context, object_ref(node_class.meta), records)
 
 

@@ -15,7 +15,7 @@ from datetime import datetime
 
 import msgspec
 
-from agent.model.baking import BakingState
+from agent.model.baking.inventory import BakingState
 from agent.model.capacity_buffers import CapacityBuffer
 from agent.model.catalog import InstanceTypeCatalog
 from agent.model.ec2 import Instance, InstanceType, NodeClass, RetainedVolume

@@ -11,7 +11,7 @@ from typing import Final
 from agent.core.explanations.instances_without_pods import describe_builder_instance
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import LaunchBuilder
-from agent.model.baking import BASE_IMAGE, read_bake_records
+from agent.model.baking.records import BASE_IMAGE, read_bake_records
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.plan import Plan
 from agent.report import status_document

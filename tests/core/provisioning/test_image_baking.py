@@ -11,7 +11,8 @@ from agent.core.lifecycle.image_bakes import build_recipes
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import ContinueLaunch, WriteBakedCondition, WriteBakeRecords
-from agent.model.baking import BASE_IMAGE, BakedImage, BakeRecord, BakingState, NodeClassBakingState, NodeStartTime
+from agent.model.baking.inventory import BakedImage, BakingState, NodeClassBakingState
+from agent.model.baking.records import BASE_IMAGE, BakeRecord, NodeStartTime
 from agent.model.ec2 import Image, InstanceType
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import Requirement

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from agent.model.baking import BAKED_CONDITION
+from agent.model.baking.condition import BAKED_CONDITION
 from tests.real.nodes import cluster as clusters
 from tests.real.nodes.cloud_image import content, downloads
 from tests.real.nodes.cloud_image.machine import CloudMachine
