@@ -39,7 +39,9 @@ def parse_duration(text: str) -> int:
     """
     if text == "0":  # the only duration that Go accepts without a unit
         return 0
-    parts = _PART.findall(text) if len(text) <= _MAX_LENGTH else []
+    if len(text) > _MAX_LENGTH:
+        raise DurationError(f'"{text}" is not a duration')
+    parts = _PART.findall(text)
     # findall skips what it cannot match, such as a sign, so check that the parts add up to the whole text.
     matched_text = "".join(number + unit for number, unit in parts)
     if not parts or matched_text != text:

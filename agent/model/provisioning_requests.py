@@ -68,7 +68,10 @@ class ProvisioningRequest(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
 
     @property
     def is_handled_elsewhere(self) -> bool:
-        """Whether another autoscaler is handling it: it has conditions, but Joinery has not accepted it."""
+        """Whether another autoscaler has begun to handle it: it has conditions, but Joinery has not accepted it.
+
+        This is independent of ``provisioning_class``, which says whether the request is meant for Joinery at all.
+        """
         return bool(self.conditions) and not self.is_accepted
 
     @property

@@ -14,10 +14,11 @@ from typing import Final
 from agent.model.resources import CPU, EPHEMERAL_STORAGE, INSTANCE_STORE, MEMORY, Resources
 
 _GRAMMAR: Final = re.compile(
-    r"(?P<sign>[+-]?)(?:(?P<whole>[0-9]+)(?:\.(?P<fraction>[0-9]*))?|\.(?P<bare>[0-9]+))"
-    r"(?P<suffix>[KMGTPE]i|[numkMGTPE]?)(?:(?<![A-Za-z])[eE](?P<exponent>[+-]?[0-9]+))?"
+    r"(?P<sign>[+-]?)"
+    r"(?:(?P<whole>[0-9]+)(?:\.(?P<fraction>[0-9]*))?|\.(?P<bare>[0-9]+))"  # ``bare`` is the 5 of ".5"
+    r"(?P<suffix>[KMGTPE]i|[numkMGTPE]?)"  # the E of "1E" is a suffix
+    r"(?:(?<![A-Za-z])[eE](?P<exponent>[+-]?[0-9]+))?"  # that of "1E3" begins an exponent, which cannot follow a suffix
 )
-"""``bare`` is the fraction of a number like ".5". The lookbehind forbids an exponent after a suffix."""
 _BINARY_SUFFIXES: Final = {"Ki": 10, "Mi": 20, "Gi": 30, "Ti": 40, "Pi": 50, "Ei": 60}
 """The power of 2 for each binary suffix."""
 _DECIMAL_SUFFIXES: Final = {"n": -9, "u": -6, "m": -3, "": 0, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18}

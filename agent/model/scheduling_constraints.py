@@ -2,6 +2,9 @@
 
 These are plain values that mirror the fields of a pod's spec. ``agent.wire`` decodes them, and
 ``agent.core.scheduling`` evaluates them by kube-scheduler's rules.
+
+They serve as cache keys, so every field must be hashable. ``cache_hash=True`` computes a value's hash only once, and
+``gc=False`` hides it from the garbage collector, so it must not be part of a reference cycle.
 """
 
 from collections.abc import Iterable

@@ -54,6 +54,7 @@ def workload_key(snapshot: Snapshot, pod: Pod) -> str:
     owner = top_owner(snapshot, pod)
     if owner.kind == "ReplicaSet":
         # Its owner is unknown, as with an Argo Rollout. The hash at the end of its name changes with each rollout.
+        # The key is the one that it would have if that owner were a Deployment.
         name_without_hash = owner.name.rpartition("-")[0] or owner.name
         owner = owner._replace(kind="Deployment", name=name_without_hash)
     return str(owner)

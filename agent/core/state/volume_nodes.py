@@ -40,8 +40,9 @@ class NodeLabelIndex:
                     if len(nodes) != 1:
                         continue
                     # A match with one node can be chance: an EBS volume is not on the disk of the only node in its
-                    # zone. That takes a CSI driver, though. Without one, nothing could attach it to a new node.
-                    if not (volume.driver and _could_match_new_node(requirement.key, value, nodes[0])):
+                    # zone. Only a CSI driver can attach a volume to a new node.
+                    can_move = bool(volume.driver) and _could_match_new_node(requirement.key, value, nodes[0])
+                    if not can_move:
                         node_names.add(nodes[0].name)
         return node_names
 

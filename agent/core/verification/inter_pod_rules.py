@@ -82,7 +82,8 @@ class TableIndex:
     """Finds the tables that select a pod."""
 
     def __init__(self, tables: Iterable[PodCounts], owner_tables: Iterable[OwnerCounts]) -> None:
-        # A selected pod matches the first selector too, so an index of those narrows the tables down.
+        # A selection is one or more (selector, namespaces) pairs, all of which a selected pod matches. So an index of
+        # the first pairs narrows the tables down.
         self._tables: SelectorIndex[PodCounts] = SelectorIndex((table, *table.selection[0]) for table in tables)
         self._owner_tables: SelectorIndex[OwnerCounts] = SelectorIndex(
             (table, *table.selection[0]) for table in owner_tables
