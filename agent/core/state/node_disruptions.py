@@ -6,7 +6,7 @@ Node or its NodePool. Each leaves different conditions and annotations. This mod
 
 ``disruption_policies`` says what follows from each reason, and ``disruption_times`` reads the individual times.
 
-A removal has two phases. First the NodeClaim has the condition DisruptionReason, and waits for its replacements. Then
+A removal has two steps. First the NodeClaim has the condition DisruptionReason, and waits for its replacements. Then
 it is deleted, and the node is drained. A fixed worker, which is a node that Joinery did not launch, has no NodeClaim;
 `joinery replace` labels it instead.
 """

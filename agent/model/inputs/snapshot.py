@@ -113,7 +113,7 @@ class Snapshot(msgspec.Struct, frozen=True, omit_defaults=True):
     They may only have lost their tags, so they do not count as gone.
     """
     fixed_instances: dict[str, FixedInstance] = {}
-    """The instances that were found for the fixed workers and other nodes that Joinery did not launch, by node name."""
+    """The instances that were found for the nodes that Joinery did not launch, by node name."""
     terminated_workers: tuple[str, ...] = ()
     """The instance IDs of drained fixed workers that EC2 lists as terminated, so that their Nodes can be deleted."""
     join_version: str = ""
