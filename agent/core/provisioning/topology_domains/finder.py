@@ -95,7 +95,7 @@ class DomainFinder(msgspec.Struct, frozen=True):
         Each domain maps to the offerings of the first term that has a large enough offering there. Its ``mask`` still
         includes the offerings that are too small, so that groups of any size can share it.
         """
-        domains_by_rank = []
+        domains_by_rank: list[OfferingsByDomain] = []
         for rank, offerings in enumerate(self.offering_indexes):
             large_enough = offerings.mask_fitting(offerings.to_vector(group.requests)) & self.launchable_masks[rank]
             query = _Query(rank, group.rules, level_index, topology_keys)
@@ -141,7 +141,7 @@ class DomainFinder(msgspec.Struct, frozen=True):
 
         domains_by_term = []
         for term_index, term in enumerate(level.alternatives):
-            domains = {}
+            domains: dict[NodeDomains, DomainOfferings] = {}
             for part in self._split(rank, offerings.mask_matching(term) & allowed, query.topology_keys):
                 # An offering may leave a label open, and so match both the term and a domain that contradicts it.
                 requirements = term & part.requirements
