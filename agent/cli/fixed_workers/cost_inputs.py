@@ -97,8 +97,8 @@ def read_cost_inputs(
 
             facts = FixedWorkerFacts(
                 prices,
-                data_by_node,
-                measured,
+                data_messages=data_by_node,
+                measured=measured,
                 traffic_messages=find_direct_traffic(
                     snapshot, prices, address_uses.traffic, (api, session) if session else None
                 ),
@@ -107,9 +107,9 @@ def read_cost_inputs(
                     uid: pod_spec_of(manifest).get("tolerations") or () for uid, manifest in workloads.items()
                 },
                 autoscaled=_try_read_autoscaled(api),
-                idle=list_idle_workloads(api),
+                idle_workloads=list_idle_workloads(api),
                 lacks_metrics_api=snapshot.settings.count_used_memory and not has_usage_data,
-                measured_floors=_min_memory_with_metrics(preview),
+                min_memory_mib_with_metrics=_min_memory_with_metrics(preview),
             )
             containers = read_first_containers(api, snapshot, workloads)
     except KubeError as error:
@@ -138,7 +138,10 @@ def cost_inputs_from_snapshot(snapshot: Snapshot, prices: Mapping[str, int]) -> 
     measured = MeasuredUsage.of(snapshot.used_memory, {})
     measured = msgspec.structs.replace(measured, why_untainted=why_untainted(snapshot, measured))
     traffic = find_direct_traffic(snapshot, prices, {}, None)  # finds only host ports
-    return CostInputs(FixedWorkerFacts(prices, data_by_node, measured, traffic_messages=traffic, autoscaled=None))
+    facts = FixedWorkerFacts(
+        prices, data_messages=data_by_node, measured=measured, traffic_messages=traffic, autoscaled=None
+    )
+    return CostInputs(facts)
 
 
 def read_deployments_and_services(kubeconfig: str | None) -> tuple[list[Manifest], list[Manifest]]:
@@ -269,8 +272,8 @@ def _with_extras(
 
     facts = msgspec.structs.replace(
         inputs.facts,
-        node_extras={name: price.total for name, price in extras_by_node.items()},
-        class_extras={name: price.total for name, price in extras_by_class.items()},
+        extras_price_by_node={name: price.total for name, price in extras_by_node.items()},
+        extras_price_by_class={name: price.total for name, price in extras_by_class.items()},
     )
     return msgspec.structs.replace(inputs, facts=facts, extras=extras_by_node)
 

@@ -90,8 +90,8 @@ def with_commitments(
     show_progress("reading Reserved Instances and Savings Plans")
     account = read_account(report.snapshot, report.fleet, sources.settings, sources.kubeconfig, sources.region)
     if account.commitments:
-        # ``lost_cover`` computes the price of the commitments that a step would leave unused.
-        facts = msgspec.structs.replace(advice.facts, lost_cover=account.lost_cover)
+        # ``lost_coverage`` computes the price of the commitments that a step would leave unused.
+        facts = msgspec.structs.replace(advice.facts, lost_coverage=account.lost_coverage)
         advice = msgspec.structs.replace(advice, facts=facts)
     return msgspec.structs.replace(report, advice=advice, account=account)
 
@@ -105,7 +105,7 @@ def with_warnings(report: CostReport, step: SavingStep, sources: CostSourceOptio
     # The text output shows only the first few warnings. So those come first that it mentions nowhere else, such as idle
     # Jobs or a move to spot.
     warnings = _software_change_warnings(report, step, sources)
-    warnings += warn_of_unsized_jobs(ClusterState.of(report.snapshot), facts.idle, nodes)
+    warnings += warn_of_unsized_jobs(ClusterState.of(report.snapshot), facts.idle_workloads, nodes)
     warnings += [f"afterwards, {consequence}" for consequence in step.removal.drawbacks]
     warnings += [f"{node}: {traffic}" for node, traffic in facts.traffic_messages.items() if node in nodes]
     warnings += read_removal_warnings(report.snapshot, nodes, (), sources.settings, sources.kubeconfig)

@@ -382,7 +382,11 @@ def test_cost_shows_what_metrics_server_would_save_through_a_lower_minimum_node_
     team, used = charts(apps=2)
     floor = Requirement(names.INSTANCE_MEMORY, "Gt", ("8191",))
     team.pools["workers"] = replace(team.pools["workers"], requirements=(*LIKE_WORKERS, floor))
-    facts = {"measured": MeasuredUsage.of(used, {}), "lacks_metrics_api": True, "measured_floors": {"workers": 4096}}
+    facts = {
+        "measured": MeasuredUsage.of(used, {}),
+        "lacks_metrics_api": True,
+        "min_memory_mib_with_metrics": {"workers": 4096},
+    }
 
     lines = screen_of(team.report(price=2 * MEDIUM, **facts))
 
@@ -459,7 +463,7 @@ def test_manuals_example_of_suspected_data_matches_the_output():
     for name in ("worker-1", "worker-2"):
         team.worker(name)
     team.run("cart", "worker-1", empty_dir="data", empty_dir_paths="/data")
-    lines = screen_of(team.report(price=4 * MEDIUM, data={"worker-2": "its disk outlives the instance"}))
+    lines = screen_of(team.report(price=4 * MEDIUM, data_messages={"worker-2": "its disk outlives the instance"}))
     assert Page(ROOT / "docs/start/cost.md").blocks("text")[0] in "\n".join(lines)
 
 

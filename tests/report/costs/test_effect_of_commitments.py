@@ -120,8 +120,8 @@ def test_without_prices_no_conclusion_is_shown_even_if_data_blocks_a_worker():
         labels = {key: value for key, value in node.meta.labels.items() if key != names.INSTANCE_TYPE}
         team.nodes[number] = replace(node, meta=replace(node.meta, labels=labels))
 
-    unpriced = said(screen_of(team.report(price=0, data={"a": "it has a second disk"})))
-    priced = said(screen_of(two_workers().report(MEDIUM, data=dict.fromkeys("ab", "it has a second disk"))))
+    unpriced = said(screen_of(team.report(price=0, data_messages={"a": "it has a second disk"})))
+    priced = said(screen_of(two_workers().report(MEDIUM, data_messages=dict.fromkeys("ab", "it has a second disk"))))
 
     assert "No fixed worker can currently be removed safely" in priced
     assert "No fixed worker can currently be removed safely" not in unpriced
@@ -132,7 +132,7 @@ def paid_for(team, *commitments, **facts):
     """Return the report for a team of t3.medium workers with these commitments."""
     instances = {node.name: RunningInstance("t3.medium", ZONE_A, price_nano_usd=MEDIUM) for node in team.nodes}
     account = AccountCommitments(commitments, nodes=instances)
-    return replace(team.report(lost_cover=account.lost_cover, **facts), account=account)
+    return replace(team.report(lost_coverage=account.lost_coverage, **facts), account=account)
 
 
 def four_workers():

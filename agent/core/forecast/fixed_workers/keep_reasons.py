@@ -76,7 +76,7 @@ def why_never_removable(cluster: ClusterState, node: Node, facts: FixedWorkerFac
         return KeepCause.ALREADY_DRAINED, "it is already drained, and only its instance remains to be terminated"
 
     server_message = facts.server_messages.get(node.name)
-    data_message = _describe_data(cluster, node) or facts.data.get(node.name)
+    data_message = _describe_data(cluster, node) or facts.data_messages.get(node.name)
     if data_message:
         # Name both, because one annotation may mark both as disposable.
         return KeepCause.DATA, (f"{data_message}; {server_message}" if server_message else data_message)

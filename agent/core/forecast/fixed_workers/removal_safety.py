@@ -84,7 +84,7 @@ class SafetyCheck:
 
     def why_not_removable(self, nodes: frozenset[str]) -> KeepReason | None:
         """Return why these nodes cannot be removed together, or None if they can."""
-        if message := next(warn_of_stranded_workloads(self._cluster, nodes, self._facts.idle), ""):
+        if message := next(warn_of_stranded_workloads(self._cluster, nodes, self._facts.idle_workloads), ""):
             return KeepCause.NEEDED_BY_IDLE_WORKLOAD, message
         forecast = self._forecaster.forecast(nodes)
         if forecast.missing_information:

@@ -87,7 +87,9 @@ def test_pod_with_image_pull_policy_never_blocks_the_removal_of_its_worker() -> 
 )
 def test_last_possible_node_of_a_workload_without_pods_is_not_removable(template: dict[str, Any], staying: int) -> None:
     nodes = (fixed("a", disk="ssd"), fixed("b", disk="ssd"), fixed("c", **{names.HOSTNAME: "c"}))
-    facts = FixedWorkerFacts(dict.fromkeys("abc", MEDIUM), idle=[IdleWorkload("Deployment", pod("worker", **template))])
+    facts = FixedWorkerFacts(
+        dict.fromkeys("abc", MEDIUM), idle_workloads=[IdleWorkload("Deployment", pod("worker", **template))]
+    )
 
     result = find_removable_workers(snapshot(nodes=nodes), facts)
 
@@ -111,7 +113,9 @@ def test_result_is_unknown_while_ec2_cannot_be_read() -> None:
 
 def test_worker_with_data_is_not_removable_and_only_guessed_data_gets_the_disposable_hint() -> None:
     pods = (pod("queue-0", node="queue", owner_kind="StatefulSet", empty_dir="data"), pod("db", node="db"))
-    facts = FixedWorkerFacts({"queue": LARGE, "db": LARGE}, data={"db": "its disk /dev/sdf outlives the instance"})
+    facts = FixedWorkerFacts(
+        {"queue": LARGE, "db": LARGE}, data_messages={"db": "its disk /dev/sdf outlives the instance"}
+    )
     result = find_removable_workers(snapshot(nodes=(fixed("queue"), fixed("db")), pods=pods), facts)
     assert result.keep_reasons == {
         "db": (KeepCause.DATA, "its disk /dev/sdf outlives the instance"),
@@ -179,10 +183,12 @@ def test_replicas_remain_spread_over_two_nodes_and_two_zones() -> None:
 def test_disk_and_address_costs_count_in_the_saving_and_can_cancel_it() -> None:
     world = snapshot(nodes=(fixed("dear"),), pods=(pod("web", node="dear"),))
     result = find_removable_workers(
-        world, FixedWorkerFacts({"dear": LARGE}, node_extras={"dear": 5}, class_extras={"default": 2})
+        world, FixedWorkerFacts({"dear": LARGE}, extras_price_by_node={"dear": 5}, extras_price_by_class={"default": 2})
     )
     assert (result.saving, result.total_saving) == (LARGE - MEDIUM, LARGE - MEDIUM + 3)
-    assert not find_removable_workers(world, FixedWorkerFacts({"dear": LARGE}, class_extras={"default": MEDIUM})).nodes
+    assert not find_removable_workers(
+        world, FixedWorkerFacts({"dear": LARGE}, extras_price_by_class={"default": MEDIUM})
+    ).nodes
 
 
 def test_a_pod_that_selects_linux_may_move_to_a_new_node() -> None:
