@@ -6,8 +6,6 @@ node's own address, and commitments that would go unused. ``drain_assessment`` h
 
 from collections.abc import Collection, Iterator
 
-import msgspec
-
 from agent.cli.fixed_workers.cluster_and_aws_clients import read_removal_warnings
 from agent.cli.fixed_workers.drain_assessment import DrainAssessment, names_of
 from agent.cli.fixed_workers.instances_and_usage import list_idle_workloads
@@ -15,7 +13,10 @@ from agent.cli.fixed_workers.read_commitments import invoice_warnings
 from agent.cli.printing import print_messages
 from agent.core.forecast.effects_on_workloads import assess_workloads
 from agent.core.forecast.fixed_workers.cpu_check import describe_cpu_shortage
-from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage, find_underestimated_pods
+from agent.core.forecast.fixed_workers.measured_usage import (
+    MeasuredUsage,
+    find_pods_with_unknown_excess,
+)
 from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast
 from agent.core.forecast.jobs_without_requests import warn_of_unsized_jobs
 from agent.core.forecast.missing_requests import (
@@ -46,7 +47,7 @@ def print_drain_warnings(api: KubeApi, assessment: DrainAssessment, settings_pat
         warnings += read_removal_warnings(
             snapshot, names_of(nodes), prediction.pods_losing_spread, settings_path, kubeconfig
         )
-        warnings += invoice_warnings(snapshot, nodes, prediction, usage.cpu, settings_path, kubeconfig)
+        warnings += invoice_warnings(snapshot, nodes, prediction, usage.pod_millicores, settings_path, kubeconfig)
     warnings += [f"{name}: {warning}" for name, warning in assessment.traffic_warnings.items() if name in node_names]
     warnings += _capacity_warnings(api, snapshot, prediction, node_names, usage)
     warnings += _workload_warnings(snapshot, prediction, node_names)
@@ -61,8 +62,7 @@ def _memory_request_warnings(snapshot: Snapshot, node_names: Collection[str], us
     """
     all_pods = with_used_memory(snapshot).pods
     pods = [pod for pod in all_pods if pod.node_name in node_names and is_reschedulable(pod)]
-    # If ``why_untainted`` is set (full workers lack their taint), this returns every pod with an excess. So clear it.
-    unknown_to_daemon = find_underestimated_pods(snapshot, msgspec.structs.replace(usage, why_untainted=""))
+    unknown_to_daemon = find_pods_with_unknown_excess(snapshot, usage)
 
     without_request = [pod.key for pod in pods_without_memory_request(pods) if pod.key not in unknown_to_daemon]
     if without_request:

@@ -196,4 +196,4 @@ class CostReport(msgspec.Struct, frozen=True, dict=True):
         facts = self.advice.first.edit.facts
         fixed_workers = {node.name for node in self.workers} & facts.prices.keys()  # a key for each fixed node
         pods = (pod for pod in with_used_memory(self.snapshot).pods if pod.node_name in fixed_workers)
-        return [pod.key for pod in pods_without_memory_request(pods) if pod.key not in facts.measured.pods]
+        return [pod.key for pod in pods_without_memory_request(pods) if pod.key not in facts.measured.pod_memory]

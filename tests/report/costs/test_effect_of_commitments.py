@@ -90,7 +90,7 @@ def two_workers(cpu=100):
 def test_pods_packed_onto_a_t_worker_add_only_their_additional_cpu_credit_cost(used, vcpus):
     team = two_workers()
 
-    report = team.report(measured=MeasuredUsage(cpu={pod.key: used for pod in team.pods}))
+    report = team.report(measured=MeasuredUsage(pod_millicores={pod.key: used for pod in team.pods}))
 
     assert not report.advice.first.removal.launches
     assert report.effect(report.advice.first).credits == CpuCreditCost(round(vcpus * VCPU_HOUR), CpuUsageBasis.MEASURED)
@@ -109,7 +109,7 @@ def test_cpu_credit_cost_is_shown_for_the_later_steps_that_cause_it():
         team.worker(name, is_tainted=True)
         team.run(f"app-{name}", name)
 
-    report = team.report(measured=MeasuredUsage(cpu={pod.key: 400 for pod in team.pods}))
+    report = team.report(measured=MeasuredUsage(pod_millicores={pod.key: 400 for pod in team.pods}))
 
     assert "CPU credits of T instances cost $15 more in step share, at the pods'" in said(screen_of(report))
 

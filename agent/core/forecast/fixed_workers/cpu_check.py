@@ -134,7 +134,7 @@ def _find_shortage(
 
 def _may_lack_cpu(targets: Iterable[_Target], measured: MeasuredUsage) -> bool:
     """Return whether a shortage is possible. The forecast has fitted all requests, so it takes usage or a T2."""
-    return bool(measured.cpu) or any(target.is_t2_worker for target in targets)
+    return bool(measured.pod_millicores) or any(target.is_t2_worker for target in targets)
 
 
 def _replaces_all_cpus(cluster: ClusterState, targets: list[_Target], old_nodes: list[Node]) -> bool:
@@ -161,7 +161,7 @@ def _needed_milli(pods: Iterable[Pod], measured: MeasuredUsage) -> float:
     needed = 0.0
     for pod in pods:
         requested = pod.requests.cpu_milli
-        used = measured.cpu.get(pod.key, requested)
+        used = measured.pod_millicores.get(pod.key, requested)
         needed += min(used, requested) + max(0, used - requested) / _MAX_UTILIZATION
     return needed
 
@@ -179,9 +179,9 @@ def _sustained_milli(node: Node, instance_type: str) -> float:
 
 def _describe(shortage: _Shortage, measured: MeasuredUsage) -> str:
     """Return the message. It names the totals of usage and capacity, without the safety margin."""
-    used_cpus = sum(measured.cpu.get(pod.key, pod.requests.cpu_milli) for pod in shortage.pods) / 1000
+    used_cpus = sum(measured.pod_millicores.get(pod.key, pod.requests.cpu_milli) for pod in shortage.pods) / 1000
     offered_cpus = sum(target.sustained_milli for target in shortage.targets) / 1000
-    demand = f"use {used_cpus:.1f} vCPUs now" if measured.cpu else f"request {used_cpus:.1f} vCPUs"
+    demand = f"use {used_cpus:.1f} vCPUs now" if measured.pod_millicores else f"request {used_cpus:.1f} vCPUs"
     problem = f"pods that {demand} would share {round(offered_cpus, 1):g} vCPUs"
 
     t2_workers = [target for target in shortage.targets if target.is_t2_worker]

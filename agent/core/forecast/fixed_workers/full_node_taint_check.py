@@ -5,13 +5,13 @@ requests, so it would put evicted pods there. The daemon prevents that with a Pr
 But the daemon may not be running, or may lack metrics, and then draining other workers is not safe.
 
 In a "counted" snapshot, the pods' requests have been raised to their usage: by ``with_used_memory`` to what the daemon
-knows, or by ``with_usage_as_requests`` to what the command has measured too. In any other, no worker looks full.
+knows, or by ``with_all_excess_in_requests`` to what the command has measured too. In any other, no worker looks full.
 """
 
 from collections.abc import Collection
 
 from agent.core.draining.untainted_full_workers import workers_exempt_from_taint
-from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage, with_usage_as_requests
+from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage, with_all_excess_in_requests
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.memory_usage.full_nodes import find_full_nodes
 from agent.core.memory_usage.nodes_without_metrics import format_node_names
@@ -75,7 +75,7 @@ def why_untainted(
             return "there is no NodePool"
 
     full_for_daemon = {node.name for node in find_full_workers(with_used_memory(snapshot))}
-    counted_snapshot = with_usage_as_requests(snapshot, measured)
+    counted_snapshot = with_all_excess_in_requests(snapshot, measured)
     untainted = [
         node
         for node in find_full_workers(counted_snapshot)
@@ -93,7 +93,7 @@ def why_untainted(
 
 def describe_full_workers(snapshot: Snapshot, measured: MeasuredUsage, removed_nodes: Collection[str]) -> str:
     """Return a message that names the remaining full workers and says whether they are tainted, or else ""."""
-    counted_snapshot = with_usage_as_requests(snapshot, measured)
+    counted_snapshot = with_all_excess_in_requests(snapshot, measured)
     workers = [node for node in find_full_workers(counted_snapshot) if node.name not in removed_nodes]
     if not workers:
         return ""

@@ -7,7 +7,10 @@ command may see that a pod needs more memory than the daemon would plan for it. 
   excess that it knows of to ``Pod.requests``; kube-scheduler sees none of it.
 * A worker is *full* if its memory is taken up by excess. The daemon gives it a PreferNoSchedule taint, the *memory
   taint*.
-* A pod with an excess is *underestimated* if the daemon knows only a part of it, or does not taint full workers.
+* A pod is *underestimated* if it has an excess that nothing allows for: the daemon does not know all of it, or does not
+  taint full workers.
+
+A snapshot's requests may already include excess: ``with_used_memory`` replaces it, and never adds it twice.
 """
 
 from collections.abc import Mapping
@@ -37,17 +40,17 @@ MIN_OVERHEAD_BYTES: Final = SYSTEM_MEMORY_MIB * MIB + _EVICTION_THRESHOLD_BYTES
 class MeasuredUsage(msgspec.Struct, frozen=True):
     """The current memory and CPU usage, as a command has read it from the metrics API or from the kubelets."""
 
-    pods: UsageByPod = {}
-    """The memory that each pod uses, by the pod's key."""
-    nodes: Mapping[str, int] = {}
-    """The bytes of memory that each node uses, including its pods."""
-    cpu: Mapping[PodKey, int] = {}
-    """The millicores that each pod uses, where that is known."""
+    pod_memory: UsageByPod = {}
+    """Only ``memory_bytes`` is read."""
+    node_memory_bytes: Mapping[str, int] = {}
+    """By node name. It includes the node's pods."""
+    pod_millicores: Mapping[PodKey, int] = {}
     why_untainted: str = ""
-    """Why full workers do not get the memory taint, from ``full_node_taint_check``. Empty if they do.
+    """Why full workers do not get the memory taint, from ``full_node_taint_check``. Empty if they do."""
 
-    This is also a switch: if it is not empty, every reschedulable pod with an excess counts as underestimated.
-    """
+    @property
+    def daemon_taints_full_workers(self) -> bool:
+        return not self.why_untainted
 
     @classmethod
     def of(
@@ -62,7 +65,7 @@ class MeasuredUsage(msgspec.Struct, frozen=True):
 
         Without a request either, a DaemonSet's pod or the like counts as 0, and any other as ``ASSUMED_MEMORY_BYTES``.
         """
-        usage = self.pods.get(pod.key)
+        usage = self.pod_memory.get(pod.key)
         if usage is not None:
             return usage.memory_bytes
         if pod.requests.memory_bytes or pod.is_tied_to_node:
@@ -76,40 +79,41 @@ class MeasuredUsage(msgspec.Struct, frozen=True):
         workload_bytes = sum(self.memory_of(pod) for pod in pods if not pod.is_tied_to_node)
         # For a node without metrics, ``measured_bytes`` is far too low, and the usual size of a system applies.
         assumed_bytes = MIN_OVERHEAD_BYTES + daemon_bytes
-        measured_bytes = self.nodes.get(node, 0) - workload_bytes + _EVICTION_THRESHOLD_BYTES
+        measured_bytes = self.node_memory_bytes.get(node, 0) - workload_bytes + _EVICTION_THRESHOLD_BYTES
         return max(assumed_bytes, measured_bytes)
 
 
 def find_underestimated_pods(snapshot: Snapshot, measured: MeasuredUsage) -> dict[PodKey, Pod]:
-    """Return the underestimated pods by key, each with its measured excess added to its requests.
+    """Return a copy of each reschedulable, underestimated pod, with its whole excess added to its requests."""
+    if measured.daemon_taints_full_workers:
+        return find_pods_with_unknown_excess(snapshot, measured)
+    # Without the memory taint, even what the daemon knows has no effect on kube-scheduler.
+    return _find_pods_with_any_excess(snapshot, measured)
 
-    Those are the reschedulable pods whose excess is larger than the daemon knows. Without a metrics API, that is every
-    pod with an excess.
-    """
-    if measured.why_untainted:
-        # Without the memory taint, even what the daemon knows has no effect on kube-scheduler.
-        pods = with_usage_as_requests(snapshot, measured).pods
-        return {pod.key: pod for pod in pods if pod.unrequested_memory_bytes and is_reschedulable(pod)}
-    if measured.pods.keys() <= snapshot.used_memory.keys():
+
+def find_pods_with_unknown_excess(snapshot: Snapshot, measured: MeasuredUsage) -> dict[PodKey, Pod]:
+    """Return those with more excess than the daemon knows. There are none if countUsedMemory is off."""
+    if measured.pod_memory.keys() <= snapshot.used_memory.keys():
         return {}  # the daemon measures all of these pods itself
-
-    # ``with_used_memory`` keeps the pods in their order, so the two sequences are parallel.
-    known_pods = with_used_memory(snapshot).pods
-    measured_pods = with_used_memory(with_measurements(snapshot, measured)).pods
+    known_excess = {pod.key: pod.unrequested_memory_bytes for pod in with_used_memory(snapshot).pods}
+    pods = with_used_memory(as_if_daemon_had_measured(snapshot, measured)).pods
     return {
-        measured_pod.key: measured_pod
-        for known_pod, measured_pod in zip(known_pods, measured_pods, strict=True)
-        if measured_pod.unrequested_memory_bytes > known_pod.unrequested_memory_bytes and is_reschedulable(measured_pod)
+        pod.key: pod for pod in pods if pod.unrequested_memory_bytes > known_excess[pod.key] and is_reschedulable(pod)
     }
 
 
-def with_usage_as_requests(snapshot: Snapshot, measured: MeasuredUsage) -> Snapshot:
+def _find_pods_with_any_excess(snapshot: Snapshot, measured: MeasuredUsage) -> dict[PodKey, Pod]:
+    pods = with_all_excess_in_requests(snapshot, measured).pods
+    return {pod.key: pod for pod in pods if pod.unrequested_memory_bytes and is_reschedulable(pod)}
+
+
+def with_all_excess_in_requests(snapshot: Snapshot, measured: MeasuredUsage) -> Snapshot:
     """Return the snapshot with all known or measured excess added to pods' requests, even if countUsedMemory is off."""
     settings = msgspec.structs.replace(snapshot.settings, count_used_memory=True)
-    return with_used_memory(msgspec.structs.replace(with_measurements(snapshot, measured), settings=settings))
+    return with_used_memory(msgspec.structs.replace(as_if_daemon_had_measured(snapshot, measured), settings=settings))
 
 
-def with_measurements(snapshot: Snapshot, measured: MeasuredUsage) -> Snapshot:
-    """Return the snapshot as if the daemon had taken these measurements too. Its own take precedence."""
-    used_bytes = {key: usage.memory_bytes for key, usage in measured.pods.items()}
+def as_if_daemon_had_measured(snapshot: Snapshot, measured: MeasuredUsage) -> Snapshot:
+    """Return the snapshot with the measurements that the daemon lacks added to its own. No request changes."""
+    used_bytes = {key: usage.memory_bytes for key, usage in measured.pod_memory.items()}
     return msgspec.structs.replace(snapshot, used_memory=used_bytes | snapshot.used_memory)

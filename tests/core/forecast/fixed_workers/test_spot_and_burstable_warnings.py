@@ -41,7 +41,7 @@ def cluster(workers, sold="t3.large", cpu="200m", *, spot=(), sells_spot=False):
 
 
 def lack(seen, going, milli=None):
-    measured = MeasuredUsage(cpu={one.key: milli for one in seen.pods} if milli else {})
+    measured = MeasuredUsage(pod_millicores={one.key: milli for one in seen.pods} if milli else {})
     return describe_cpu_shortage(ClusterState.of(seen), going, forecast_replacement(seen, going), measured)
 
 
