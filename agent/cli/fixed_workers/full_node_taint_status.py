@@ -16,9 +16,8 @@ from msgspec.structs import replace
 from agent import wire
 from agent.cli.leader_check import find_daemon_namespace
 from agent.cli.planning.input_and_result import show_notes
-from agent.core.forecast.fixed_workers.full_node_taint_check import why_untainted, workers_awaiting_taint
+from agent.core.forecast.fixed_workers.full_node_taint_check import FullWorkers, why_untainted, why_untainted_in_preview
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
-from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
@@ -46,8 +45,10 @@ def with_taint_status(
     ``nodes_to_remove`` need no taint. ``is_preview`` means that the cluster has no NodePools yet, so a daemon is not
     expected. Raises ``KubeError``.
     """
-    no_leader = "" if is_preview else _no_leader_message(api, settings_file)
-    reason = why_untainted(snapshot, measured, no_leader, nodes_to_remove, is_preview=is_preview)
+    if is_preview:
+        reason = why_untainted_in_preview(snapshot, measured, nodes_to_remove)
+    else:
+        reason = why_untainted(snapshot, measured, _no_leader_message(api, settings_file), nodes_to_remove)
     return replace(measured, why_untainted=reason)
 
 
@@ -59,7 +60,7 @@ def wait_for_full_node_taints(
     The daemon sets no taints before the first NodePool exists, and a script may create that just before it runs
     `joinery replace`. A timeout is not an error: ``with_taint_status`` reports the taints that are still missing.
     """
-    expected = {node.name for node in workers_awaiting_taint(with_used_memory(snapshot), nodes_to_remove)}
+    expected = set(FullWorkers.known_to_daemon(snapshot).awaiting_taint(nodes_to_remove))
     replacement_has_begun = any(
         names.REPLACE_LABEL in node.meta.labels for node in snapshot.nodes if node.name in nodes_to_remove
     )
