@@ -21,7 +21,7 @@ from agent.core.forecast.fixed_workers.edited_cluster import EditedCluster
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from agent.core.forecast.fixed_workers.memory_and_spread_check import find_pods_that_could_overfill
-from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
+from agent.core.forecast.fixed_workers.replacement_forecast import forecast_replacement
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now

@@ -19,7 +19,7 @@ from agent.cli.printing import print_messages
 from agent.core.draining.workloads.pod_storage import has_guessed_data, mark_disposable_command
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from agent.core.forecast.fixed_workers.memory_and_spread_check import find_pods_that_could_overfill
-from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast, forecast_replacement
+from agent.core.forecast.fixed_workers.replacement_forecast import ReplacementForecast, forecast_replacement
 from agent.core.memory_usage.effective_requests import describe_effective_request
 from agent.core.state.cluster import ClusterState
 from agent.kube.api import KubeApi

@@ -17,7 +17,7 @@ from agent.core.forecast.fixed_workers.measured_usage import (
     MeasuredUsage,
     find_pods_with_unknown_excess,
 )
-from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast
+from agent.core.forecast.fixed_workers.replacement_forecast import ReplacementForecast
 from agent.core.forecast.jobs_without_requests import warn_of_unsized_jobs
 from agent.core.forecast.missing_requests import (
     describe_low_requests,

@@ -12,7 +12,7 @@ from agent.cli.fixed_workers.drain_assessment import is_being_replaced, names_of
 from agent.cli.fixed_workers.replace_access import ClusterAccess, describe_missing_leader
 from agent.cli.fixed_workers.replace_output import print_termination_commands
 from agent.cli.kubeconfig_options import echo
-from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast
+from agent.core.forecast.fixed_workers.replacement_forecast import ReplacementForecast
 from agent.kube.errors import KubeError
 from agent.migration.worker_replacement import DrainHalted, WorkerReplacement
 from agent.model import names

@@ -6,7 +6,7 @@ from agent.core.decide import decide
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from agent.core.forecast.fixed_workers.memory_and_spread_check import why_unsafe
 from agent.core.forecast.fixed_workers.placement_simulation import FreeCapacity
-from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
+from agent.core.forecast.fixed_workers.replacement_forecast import forecast_replacement
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.state.cluster import ClusterState
 from agent.model import names

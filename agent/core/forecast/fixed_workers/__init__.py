@@ -4,7 +4,8 @@ A fixed worker is a node that Joinery did not launch. `joinery cost` recommends 
 `joinery replace` drains them. Both commands use this package, which only computes and changes nothing.
 
 Start with ``pod_destinations``, which runs the daemon's own decision as if some workers were being replaced.
-``removable_workers`` calls it for many sets of workers, to find one that is safe to remove and saves money.
+``replacement_forecast`` adds the ``replacement_blockers`` and the warnings that `joinery replace` shows.
+``removable_workers`` predicts destinations for many sets of workers, to find one that is safe and saves money.
 ``removal_safety`` judges each of those sets.
 ``cost_reduction_steps`` has the edits, such as allowing spot instances, after which that search may save more.
 ``shared_nodes`` and ``declared_needs`` are two larger edits, and ``edited_cluster`` holds the result of any edit.

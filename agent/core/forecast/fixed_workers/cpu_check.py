@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from agent.core.forecast.fixed_workers.node_topology import node_for_launch
-from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast
+from agent.core.forecast.fixed_workers.pod_destinations import PodDestinations
 from agent.core.forecast.fixed_workers.spot_and_burstable_warnings import instance_type_of
 from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.scheduling.pod_classification import is_reschedulable
@@ -49,7 +49,7 @@ class _Shortage(NamedTuple):
 
 
 def describe_cpu_shortage(
-    cluster: ClusterState, removed_nodes: Collection[str], forecast: ReplacementForecast, measured: MeasuredUsage
+    cluster: ClusterState, removed_nodes: Collection[str], forecast: PodDestinations, measured: MeasuredUsage
 ) -> str:
     """Return a message if the pods of the removed nodes would lack CPUs on their new nodes, else ""."""
     moving_pods = [pod for pod in cluster.bound_pods if pod.node_name in removed_nodes and is_reschedulable(pod)]
@@ -68,7 +68,7 @@ def describe_cpu_shortage(
 
 
 def _find_targets(
-    cluster: ClusterState, removed_nodes: Collection[str], forecast: ReplacementForecast
+    cluster: ClusterState, removed_nodes: Collection[str], forecast: PodDestinations
 ) -> dict[NodeName, _Target]:
     """Return the new nodes and the remaining schedulable ones, by name."""
     targets = [

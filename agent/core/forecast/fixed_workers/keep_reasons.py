@@ -20,7 +20,7 @@ from agent.core.draining.workloads.pod_storage import (
     sign_of_data,
 )
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
-from agent.core.forecast.fixed_workers.pod_destinations import unmovable_pods
+from agent.core.forecast.fixed_workers.replacement_blockers import unmovable_pods
 from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.scheduling.taints import tolerates

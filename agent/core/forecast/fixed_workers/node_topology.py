@@ -5,7 +5,7 @@ A forecast must rely only on what is certain.
 """
 
 from collections import defaultdict
-from typing import Final
+from typing import Final, NamedTuple
 
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
@@ -49,22 +49,30 @@ def node_for_launch(launch: Launch) -> Node:
     )
 
 
-def workloads_on_several_nodes(cluster: ClusterState) -> list[tuple[str, list[Pod]]]:
-    """Return the topology key and the replicas of each ReplicaSet or StatefulSet that runs on more than one node.
+class SpreadWorkload(NamedTuple):
+    """A workload whose replicas run on more than one node."""
 
-    The key says which spread to preserve: the zone label if the replicas are in several zones, else the hostname label.
-    """
+    topology_key: str
+    """The spread to preserve: the zone label if the replicas are in several zones, else the hostname label."""
+    replicas: list[Pod]
+
+
+def replicas_of_each_workload(cluster: ClusterState) -> list[list[Pod]]:
+    """Return the active, bound pods of each ReplicaSet and StatefulSet."""
     replicas_by_owner: dict[str, list[Pod]] = defaultdict(list)
     for pod in cluster.bound_pods:
         if pod.owner_uid and pod.owner_kind in {"ReplicaSet", "StatefulSet"} and is_active(pod):
             replicas_by_owner[pod.owner_uid].append(pod)
+    return list(replicas_by_owner.values())
 
+
+def workloads_on_several_nodes(cluster: ClusterState) -> list[SpreadWorkload]:
     zone_by_node = {node.name: zone_of(cluster.snapshot, node) for node in cluster.snapshot.nodes}
-    workloads: list[tuple[str, list[Pod]]] = []
-    for replicas in replicas_by_owner.values():
+    workloads: list[SpreadWorkload] = []
+    for replicas in replicas_of_each_workload(cluster):
         node_names = zone_by_node.keys() & {pod.node_name for pod in replicas}
         if len(node_names) > 1:
             known_zones = {zone_by_node[name] for name in node_names} - {UNKNOWN_ZONE}
             topology_key = names.ZONE if len(known_zones) > 1 else names.HOSTNAME
-            workloads.append((topology_key, replicas))
+            workloads.append(SpreadWorkload(topology_key, replicas))
     return workloads

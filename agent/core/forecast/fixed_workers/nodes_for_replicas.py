@@ -21,7 +21,7 @@ from agent.core.disruption_blockers.colocated_replicas import (
 from agent.core.disruption_blockers.separation_blockers import is_downtime_allowed, workload_blocker
 from agent.core.disruption_blockers.serving_workers import has_two_serving_workers
 from agent.core.forecast.cluster_after_plan import predict_launched_node
-from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast
+from agent.core.forecast.fixed_workers.pod_destinations import PodDestinations
 from agent.core.scheduling.node_fit import free_capacity_of, node_allows_pod
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import Launch
@@ -31,7 +31,7 @@ from agent.model.resources import Resources
 
 
 def launches_for_replicas(
-    cluster: ClusterState, removed_nodes: Collection[str], forecast: ReplacementForecast
+    cluster: ClusterState, removed_nodes: Collection[str], forecast: PodDestinations
 ) -> tuple[Launch, ...]:
     """Return the launches that separate replicas after the pods of the removed workers have been rescheduled.
 
@@ -92,7 +92,7 @@ def _candidate_nodes(cluster: ClusterState, replicas: ColocatedReplicas, new_nod
 
 
 def _cluster_after_removal(
-    cluster: ClusterState, removed_nodes: Collection[str], forecast: ReplacementForecast
+    cluster: ClusterState, removed_nodes: Collection[str], forecast: PodDestinations
 ) -> ClusterState:
     """Return the cluster without the removed workers, with the new nodes, and with the pods where they are planned."""
     snapshot = cluster.snapshot

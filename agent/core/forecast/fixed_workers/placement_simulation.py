@@ -18,7 +18,7 @@ import msgspec
 from agent.core.draining.full_node_taints import nodes_tainted_during_moves
 from agent.core.forecast.fixed_workers.measured_usage import MIN_OVERHEAD_BYTES, MeasuredUsage
 from agent.core.forecast.fixed_workers.node_topology import certain_zone, node_for_launch, zone_of
-from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast
+from agent.core.forecast.fixed_workers.pod_destinations import PodDestinations
 from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.state.cluster import ClusterState
@@ -88,9 +88,7 @@ class Simulation:
     ``try_to_reassign`` changes ``assignments`` and the free capacity of the ``targets``.
     """
 
-    def __init__(
-        self, free_capacity: FreeCapacity, removed_nodes: Collection[str], forecast: ReplacementForecast
-    ) -> None:
+    def __init__(self, free_capacity: FreeCapacity, removed_nodes: Collection[str], forecast: PodDestinations) -> None:
         cluster = free_capacity.cluster
         self.cluster = cluster
         self.measured = free_capacity.measured

@@ -17,10 +17,12 @@ from agent.core.forecast.fixed_workers.measured_usage import find_underestimated
 from agent.core.forecast.fixed_workers.memory_and_spread_check import why_unsafe
 from agent.core.forecast.fixed_workers.nodes_for_replicas import launches_for_replicas
 from agent.core.forecast.fixed_workers.placement_simulation import FreeCapacity
-from agent.core.forecast.fixed_workers.pod_destinations import ReplacementForecast, predict_placements
+from agent.core.forecast.fixed_workers.pod_destinations import PodDestinations, predict_destinations
+from agent.core.forecast.fixed_workers.replacement_blockers import load_balancer_blockers
 from agent.core.forecast.scaled_to_zero_workloads import warn_of_stranded_workloads
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.state.cluster import ClusterState
+from agent.model.actions import Launch
 from agent.model.inputs.snapshot import Snapshot
 
 _ONLY_TEMPORARY_NODES: Final = (
@@ -31,7 +33,21 @@ _ONLY_TEMPORARY_NODES: Final = (
     ),
 )
 
-ForecastCache = list[tuple[Snapshot, dict[frozenset[str], ReplacementForecast]]]
+
+class RemovalForecast(PodDestinations, frozen=True):
+    """Where the pods would run, and what else depends only on the snapshot and the removed nodes."""
+
+    load_balancer_blockers: dict[str, str]
+    """A message for each node whose pods might be rescheduled to where their load balancer does not reach them."""
+    replica_launches: tuple[Launch, ...]
+    """The nodes that Joinery would launch afterwards to separate replicas."""
+
+    @property
+    def all_launches(self) -> tuple[Launch, ...]:
+        return (*self.launches, *self.replica_launches)
+
+
+ForecastCache = list[tuple[Snapshot, dict[frozenset[str], RemovalForecast]]]
 """A cache that searches share. For each snapshot, it has the forecasts by the set of removed nodes.
 
 Searches with different ``FixedWorkerFacts`` share entries, so a forecast must depend on nothing but the snapshot.
@@ -47,24 +63,34 @@ class Forecaster:
         self._on_progress = on_progress
         self._forecasts = _find_or_add_entry(cache, snapshot)
 
-    def forecast(self, nodes: frozenset[str]) -> ReplacementForecast:
+    def forecast(self, nodes: frozenset[str]) -> RemovalForecast:
         """Return the forecast for removing these nodes together."""
         if nodes not in self._forecasts:
             self._on_progress()
-            forecast = predict_placements(self.cluster, nodes)
-            replica_launches = launches_for_replicas(self.cluster, nodes, forecast)
-            self._forecasts[nodes] = msgspec.structs.replace(forecast, replica_launches=replica_launches)
+            destinations = predict_destinations(self.cluster, nodes)
+            self._forecasts[nodes] = RemovalForecast(
+                **msgspec.structs.asdict(destinations),
+                load_balancer_blockers=load_balancer_blockers(self.cluster, nodes),
+                replica_launches=launches_for_replicas(self.cluster, nodes, destinations),
+            )
         return self._forecasts[nodes]
 
 
-def _find_or_add_entry(cache: ForecastCache, snapshot: Snapshot) -> dict[frozenset[str], ReplacementForecast]:
+def _find_or_add_entry(cache: ForecastCache, snapshot: Snapshot) -> dict[frozenset[str], RemovalForecast]:
     for cached_snapshot, forecasts in cache:
         if cached_snapshot == snapshot:
             return forecasts
-    nothing_moves = ReplacementForecast(
-        ready_targets={}, awaited_targets={}, unschedulable=(), unmovable=(), launches=()
+    nothing_moves = RemovalForecast(
+        ready_targets={},
+        awaited_targets={},
+        unschedulable=(),
+        missing_information="",
+        placements=(),
+        launches=(),
+        load_balancer_blockers={},
+        replica_launches=(),
     )
-    new_forecasts: dict[frozenset[str], ReplacementForecast] = {frozenset(): nothing_moves}
+    new_forecasts: dict[frozenset[str], RemovalForecast] = {frozenset(): nothing_moves}
     cache.append((snapshot, new_forecasts))
     return new_forecasts
 
@@ -98,7 +124,7 @@ class SafetyCheck:
         message = describe_cpu_shortage(self._cluster, nodes, forecast, self._facts.measured)
         return (KeepCause.CPU, message) if message else None
 
-    def _why_unschedulable(self, nodes: frozenset[str], forecast: ReplacementForecast) -> KeepReason:
+    def _why_unschedulable(self, nodes: frozenset[str], forecast: RemovalForecast) -> KeepReason:
         """Return the reason for keeping nodes, some of whose pods the forecast could not schedule."""
         if not self._cluster.snapshot.pools:
             return KeepCause.PODS, "pods would fit on no remaining node, and there is no NodePool"
@@ -112,4 +138,4 @@ class SafetyCheck:
         if not snapshot.claims:
             return False
         cluster = ClusterState.of(with_used_memory(snapshot))
-        return not predict_placements(cluster, nodes).unschedulable
+        return not predict_destinations(cluster, nodes).unschedulable

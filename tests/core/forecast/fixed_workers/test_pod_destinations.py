@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
+from agent.core.forecast.fixed_workers.replacement_forecast import forecast_replacement
 from agent.core.state.cluster import ClusterState
 from agent.migration.worker_removal_warnings import find_removal_warnings
 from agent.model import names

@@ -10,8 +10,8 @@ from agent.core.forecast.fixed_workers.keep_reasons import KeepCause
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from agent.core.forecast.fixed_workers.memory_and_spread_check import find_pods_that_could_overfill
 from agent.core.forecast.fixed_workers.node_topology import node_for_launch
-from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
 from agent.core.forecast.fixed_workers.removable_workers import MAX_CANDIDATES, RemovableWorkers, find_removable_workers
+from agent.core.forecast.fixed_workers.replacement_forecast import forecast_replacement
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
 from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.state.cluster import ClusterState

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from agent.core.forecast.fixed_workers.cpu_check import describe_cpu_shortage
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
-from agent.core.forecast.fixed_workers.pod_destinations import forecast_replacement
+from agent.core.forecast.fixed_workers.replacement_forecast import forecast_replacement
 from agent.core.forecast.fixed_workers.shared_nodes import with_shared_nodes
 from agent.core.state.cluster import ClusterState
 from agent.model import names
