@@ -20,7 +20,7 @@ from agent.core.forecast.fixed_workers.declared_needs.all_needs import with_decl
 from agent.core.forecast.fixed_workers.edited_cluster import EditedCluster
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
-from agent.core.forecast.fixed_workers.memory_and_spread_check import find_pods_that_could_overfill
+from agent.core.forecast.fixed_workers.memory_check import find_pods_that_could_overfill
 from agent.core.forecast.fixed_workers.replacement_forecast import forecast_replacement
 from agent.kube import api_paths
 from agent.kube.api import KubeApi

@@ -18,7 +18,7 @@ from agent.cli.fixed_workers.instances_and_usage import measure_cluster_usage
 from agent.cli.printing import print_messages
 from agent.core.draining.workloads.pod_storage import has_guessed_data, mark_disposable_command
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
-from agent.core.forecast.fixed_workers.memory_and_spread_check import find_pods_that_could_overfill
+from agent.core.forecast.fixed_workers.memory_check import find_pods_that_could_overfill
 from agent.core.forecast.fixed_workers.replacement_forecast import ReplacementForecast, forecast_replacement
 from agent.core.memory_usage.effective_requests import describe_effective_request
 from agent.core.state.cluster import ClusterState

@@ -4,11 +4,9 @@ import pytest
 
 from agent.core.decide import decide
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
-from agent.core.forecast.fixed_workers.memory_and_spread_check import why_unsafe
 from agent.core.forecast.fixed_workers.placement_simulation import FreeCapacity
+from agent.core.forecast.fixed_workers.removal_safety import why_unsafe
 from agent.core.forecast.fixed_workers.replacement_forecast import forecast_replacement
-from agent.core.memory_usage.effective_requests import with_used_memory
-from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Toleration
 from agent.model.scheduling_constraints import TopologySpread
@@ -59,7 +57,7 @@ def test_drift_launches_node_for_replica_that_scheduler_would_not_put_on_tainted
 
 def risk(workers, name):
     snapshot = workers.snapshot()
-    room = FreeCapacity(ClusterState.of(with_used_memory(snapshot)), MeasuredUsage(), {})
+    room = FreeCapacity(snapshot, MeasuredUsage())
     return why_unsafe(room, {name}, forecast_replacement(snapshot, {name}))
 
 

@@ -14,8 +14,8 @@ The search's inputs are ``fixed_worker_facts`` and ``measured_usage``. ``keep_re
 
 The other modules add what the daemon's decision does not consider:
 
-* ``memory_and_spread_check``: would a node run out of memory, or a workload end up on one node? It examines a
-  ``placement_simulation``, and takes zones and labels from ``node_topology``.
+* ``memory_check``, ``spread_check``: would a node run out of memory, or a workload end up on one node? They examine a
+  ``placement_simulation``, which takes zones and labels from ``node_topology``.
 * ``cpu_check``: would the pods get fewer CPUs than they use?
 * ``full_node_taint_check``: does a taint keep pods off the workers whose memory is full?
 * ``spot_and_burstable_warnings``: could a pod land on a spot or a burstable instance?

@@ -35,7 +35,7 @@ def launches_for_replicas(
 ) -> tuple[Launch, ...]:
     """Return the launches that separate replicas after the pods of the removed workers have been rescheduled.
 
-    Only replicas that share a node today count. ``memory_and_spread_check`` makes sure that the others remain apart.
+    Only replicas that share a node today count. ``spread_check`` makes sure that the others remain apart.
     """
     owner_uids = sorted(cluster.once(pods_sharing_one_node))
     # The daemon separates replicas only with the setting handOver, and only if two workers run pods behind Services.
@@ -57,6 +57,7 @@ def launches_for_replicas(
             free_capacity[target.name] -= pod.requests
             continue
 
+        # One pod needs at most one launch. If no node can be launched for it, it stays and adds no cost.
         for planned_launch in second_nodes.schedule_on_new_node(future, pod).launches:
             launch = _with_id(planned_launch, first_unused_id + len(launches))
             _, new_node = predict_launched_node(future, launch, future.snapshot.now)

@@ -3,33 +3,33 @@
 A fixed worker is a node that Joinery did not launch. The forecast of its replacement (``pod_destinations``) counts
 requests, but pods may use more memory than they request. So the simulation also counts the measured usage. The daemon's
 plan packs pods, whereas kube-scheduler spreads them, so the simulation may move a pod to an emptier node. It never adds
-a node. ``memory_and_spread_check`` judges the result.
+a node. ``memory_check`` and ``spread_check`` judge the result.
 
-A pod's *excess* (``Pod.unrequested_memory_bytes``) is the memory that it uses beyond its request. ``Pod.requests``
-includes the excess that the daemon knows. The daemon's *memory taint* keeps pods off a worker that is full of excess. A
-pod is *underestimated* if it has more excess than the daemon knows, or has any while the daemon sets no such taints.
+A pod's *excess* (``Pod.unrequested_memory_bytes``) is the memory that it uses beyond its request. Take a pod that
+requests 1 GiB, of which the daemon remembers a peak of 2 GiB, while only the command measures its present 3 GiB. Its
+``Pod.requests`` holds 2 GiB, half of that excess. It is *underestimated*, and its ``needed_bytes`` are at least 3 GiB.
 """
 
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterable
+from copy import copy
+from dataclasses import dataclass
+from typing import NamedTuple
 
 import msgspec
 
 from agent.core.draining.full_node_taints import nodes_tainted_during_moves
-from agent.core.forecast.fixed_workers.measured_usage import MIN_OVERHEAD_BYTES, MeasuredUsage
+from agent.core.forecast.fixed_workers.measured_usage import MIN_OVERHEAD_BYTES, MeasuredUsage, find_underestimated_pods
 from agent.core.forecast.fixed_workers.node_topology import certain_zone, node_for_launch, zone_of
-from agent.core.forecast.fixed_workers.pod_destinations import PodDestinations
+from agent.core.forecast.fixed_workers.pod_destinations import PodDestinations, moving_pods_of
+from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.scheduling.node_fit import node_allows_pod
-from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import Launch
+from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import PodKey
 from agent.model.resources import Resources
-
-type Assignment = tuple[Pod, Target]
-"""A moving pod, and the node on which the simulation has put it."""
 
 
 @dataclass
@@ -54,23 +54,40 @@ class Target:
         return self.zone if topology_key == names.ZONE else self.node.name
 
 
+class Assignment(NamedTuple):
+    """A moving pod, and the node on which the simulation has put it."""
+
+    pod: Pod
+    target: Target
+
+
 class FreeCapacity:
     """The free capacity of each node before any pod moves. It is computed once, and shared by many simulations."""
 
-    def __init__(
-        self, cluster: ClusterState, measured: MeasuredUsage, underestimated_pods: Mapping[PodKey, Pod]
-    ) -> None:
-        """The caller must have applied ``with_used_memory`` to the cluster, and run ``find_underestimated_pods``."""
-        self.cluster = cluster
+    def __init__(self, snapshot: Snapshot, measured: MeasuredUsage) -> None:
+        self.cluster = ClusterState.of(with_used_memory(snapshot))
         self.measured = measured
-        self.underestimated_pods = underestimated_pods
-        self.targets = [self._target_for_node(node) for node in cluster.snapshot.nodes]
+        self.underestimated_pods = find_underestimated_pods(snapshot, measured)
+        """Copies of these pods, whose requests include their whole excess."""
+        self.targets = [self._target_for_node(node) for node in self.cluster.snapshot.nodes]
 
     def needed_bytes(self, pod: Pod) -> int:
         """Return the memory that a pod uses now. For a pod with an excess, return at least its request plus excess."""
-        counted_pod = self.underestimated_pods.get(pod.key, pod)
-        peak_bytes = counted_pod.requests.memory_bytes if counted_pod.unrequested_memory_bytes else 0
-        return max(self.measured.memory_of(pod), peak_bytes)
+        used_bytes = self.measured.memory_of(pod)
+        with_whole_excess = self.underestimated_pods.get(pod.key, pod)
+        if not with_whole_excess.unrequested_memory_bytes:
+            return used_bytes
+        return max(used_bytes, with_whole_excess.requests.memory_bytes)
+
+    def target_for_launch(self, launch: Launch, planned_pods: list[Pod]) -> Target:
+        """Return the launched node as a target that runs only its DaemonSets so far."""
+        node = node_for_launch(launch)
+        daemon_requests = launch.draft.requests - Resources.total(pod.requests for pod in planned_pods)
+        # A new node cannot be measured, so it is assumed to be like the nodes that its pods come from.
+        old_nodes = {pod.node_name or "" for pod in planned_pods}
+        overhead_bytes = max((self.measured.overhead_of(self.cluster, name) for name in old_nodes), default=0)
+        unrequested = _safely_allocatable(node) - daemon_requests
+        return Target(node, certain_zone(launch), unrequested, _total_memory_bytes(node) - overhead_bytes)
 
     def _target_for_node(self, node: Node) -> Target:
         pods = [pod for pod in self.cluster.pods_by_node.get(node.name, ()) if not pod.is_finished]
@@ -89,84 +106,70 @@ class Simulation:
     """
 
     def __init__(self, free_capacity: FreeCapacity, removed_nodes: Collection[str], forecast: PodDestinations) -> None:
-        cluster = free_capacity.cluster
-        self.cluster = cluster
-        self.measured = free_capacity.measured
-        self.underestimated_pods = free_capacity.underestimated_pods
-        self.needed_bytes = free_capacity.needed_bytes
-        self.tainted_nodes = nodes_tainted_during_moves(cluster, forecast.placements)
+        self.before = free_capacity
+        self.tainted_nodes = nodes_tainted_during_moves(free_capacity.cluster, forecast.placements)
+        """The workers whose memory is full, and which the daemon therefore taints PreferNoSchedule."""
+        moving_pods = {pod.key: pod for pod in moving_pods_of(free_capacity.cluster, removed_nodes)}
 
-        # The targets are copied, because the simulation changes them.
-        self.targets: dict[str | int | None, Target] = {
-            target.node.name: replace(target)
-            for target in free_capacity.targets
-            if target.node.name not in removed_nodes
-        }
-        """By the name of a node, or the ID of a launch."""
-        moving_pods = {
-            pod.key: pod for pod in cluster.bound_pods if pod.node_name in removed_nodes and is_reschedulable(pod)
-        }
+        remaining = [copy(target) for target in free_capacity.targets if target.node.name not in removed_nodes]
+        launched: dict[int, Target] = {}
         for launch in forecast.launches:
+            # A launch may also hold pods that are Pending anyway, whereas the placements are only of moving pods.
             planned_pods = [moving_pods[key] for key in launch.pods if key in moving_pods]
-            self.targets[launch.id] = self._target_for_launch(launch, planned_pods)
+            launched[launch.id] = free_capacity.target_for_launch(launch, planned_pods)
+        self.targets: dict[str, Target] = {target.node.name: target for target in (*remaining, *launched.values())}
 
         self.assignments: dict[PodKey, Assignment] = {}
+        # A pod that is planned for a NodeClaim without a node has no target here, and is not checked.
         for placement in forecast.placements:
-            # A pod that is planned for a NodeClaim without a node has no target here, and is not checked.
-            target = self.targets.get(placement.node or placement.launch)
-            if target is not None:
-                self._assign(moving_pods[placement.pod], target)
+            if placement.node in self.targets:
+                self._assign(moving_pods[placement.pod], self.targets[placement.node])
+            elif placement.launch in launched:
+                self._assign(moving_pods[placement.pod], launched[placement.launch])
         self._relieve_overfull_nodes()
 
-    def _target_for_launch(self, launch: Launch, planned_pods: list[Pod]) -> Target:
-        """Return the launched node as a target that runs only its DaemonSets so far."""
-        node = node_for_launch(launch)
-        daemon_requests = launch.draft.requests - Resources.total(pod.requests for pod in planned_pods)
-        # A new node cannot be measured, so it is assumed to be like the nodes that its pods come from.
-        old_nodes = {pod.node_name or "" for pod in planned_pods}
-        overhead_bytes = max((self.measured.overhead_of(self.cluster, name) for name in old_nodes), default=0)
-        unrequested = _safely_allocatable(node) - daemon_requests
-        return Target(node, certain_zone(launch), unrequested, _total_memory_bytes(node) - overhead_bytes)
+    def fork(self) -> Simulation:
+        """Return a copy whose pods can be reassigned without changing this simulation."""
+        fork = copy(self)
+        fork.targets = {name: copy(target) for name, target in self.targets.items()}
+        fork.assignments = {
+            key: Assignment(pod, fork.targets[target.node.name]) for key, (pod, target) in self.assignments.items()
+        }
+        return fork
 
     def _relieve_overfull_nodes(self) -> None:
         """Reassign the pods whose target lacks memory, the largest first, where another target has enough."""
-        pods = [pod for pod, _ in self.assignments.values()]
-        for pod in sorted(pods, key=lambda pod: -self.needed_bytes(pod)):
-            _, target = self.assignments[pod.key]
-            if target.is_overfull:
+        pods = [assignment.pod for assignment in self.assignments.values()]
+        for pod in sorted(pods, key=lambda pod: -self.before.needed_bytes(pod)):
+            if self.assignments[pod.key].target.is_overfull:
                 self.try_to_reassign(pod, self.targets.values())
 
-    def may_schedule(self, pod: Pod, target: Target, excess_bytes: int = 0) -> bool:
-        """Return whether kube-scheduler may put the pod on the target. Rules that depend on other pods are ignored.
-
-        ``excess_bytes`` is added to the free capacity: ``Pod.requests`` includes it, but kube-scheduler cannot see it.
-        """
-        node = target.node
+    def may_schedule(self, pod: Pod, node: Node, free: Resources) -> bool:
+        """Return whether the pod fits in ``free`` and may run on the node. Rules about other pods are ignored."""
         is_schedulable = node.ready == "True" and not node.unschedulable
-        free = target.unrequested + Resources(memory_bytes=excess_bytes)
-        return is_schedulable and pod.requests.fits_in(free) and node_allows_pod(self.cluster, pod, node)
+        return is_schedulable and pod.requests.fits_in(free) and node_allows_pod(self.before.cluster, pod, node)
 
     def try_to_reassign(self, pod: Pod, targets: Iterable[Target]) -> None:
         """Assign the pod to the emptiest of these targets that can run it. If none can, its target does not change."""
         if pod.affinity or pod.anti_affinity or pod.host_ports or any(spread.hard for spread in pod.spread):
             return  # where it can run depends on other pods, which ``may_schedule`` does not check
-        needed_bytes = self.needed_bytes(pod)
+        needed_bytes = self.before.needed_bytes(pod)
         targets_with_memory = (target for target in targets if needed_bytes <= target.unused_bytes)
         for target in sorted(targets_with_memory, key=lambda target: -target.unused_bytes):
-            if self.may_schedule(pod, target):
+            if self.may_schedule(pod, target.node, target.unrequested):
                 self._assign(pod, target)
                 return
 
     def _assign(self, pod: Pod, target: Target) -> None:
         """Put the pod on the target, and free its capacity on its previous target."""
-        needed_bytes = self.needed_bytes(pod)
+        needed_bytes = self.before.needed_bytes(pod)
         if pod.key in self.assignments:
-            _, previous_target = self.assignments[pod.key]
+            previous_target = self.assignments[pod.key].target
             previous_target.unrequested += pod.requests
             previous_target.unused_bytes += needed_bytes
         target.unrequested -= pod.requests
         target.unused_bytes -= needed_bytes
-        self.assignments[pod.key] = (pod, target)
+        self.assignments[pod.key] = Assignment(pod, target)
 
 
 def _total_memory_bytes(node: Node) -> int:

@@ -5,7 +5,7 @@ a full decision of the daemon (``pod_destinations``), so ``Forecaster`` caches t
 decision does not consider. Messages have no capital letter or period, because reports embed them in sentences.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 import msgspec
@@ -13,12 +13,12 @@ import msgspec
 from agent.core.forecast.fixed_workers.cpu_check import describe_cpu_shortage
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.core.forecast.fixed_workers.keep_reasons import KeepCause, KeepReason
-from agent.core.forecast.fixed_workers.measured_usage import find_underestimated_pods
-from agent.core.forecast.fixed_workers.memory_and_spread_check import why_unsafe
+from agent.core.forecast.fixed_workers.memory_check import why_short_of_memory
 from agent.core.forecast.fixed_workers.nodes_for_replicas import launches_for_replicas
-from agent.core.forecast.fixed_workers.placement_simulation import FreeCapacity
+from agent.core.forecast.fixed_workers.placement_simulation import FreeCapacity, Simulation
 from agent.core.forecast.fixed_workers.pod_destinations import PodDestinations, predict_destinations
 from agent.core.forecast.fixed_workers.replacement_blockers import load_balancer_blockers
+from agent.core.forecast.fixed_workers.spread_check import why_spread_is_lost
 from agent.core.forecast.scaled_to_zero_workloads import warn_of_stranded_workloads
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.state.cluster import ClusterState
@@ -105,8 +105,7 @@ class SafetyCheck:
         self._cluster = forecaster.cluster
         self._facts = facts
         self._snapshot_with_temporary_nodes = snapshot_with_temporary_nodes
-        underestimated_pods = find_underestimated_pods(forecaster.snapshot, facts.measured)
-        self._free_capacity = FreeCapacity(self._cluster, facts.measured, underestimated_pods)
+        self._free_capacity = FreeCapacity(forecaster.snapshot, facts.measured)
 
     def why_not_removable(self, nodes: frozenset[str]) -> KeepReason | None:
         """Return why these nodes cannot be removed together, or None if they can."""
@@ -139,3 +138,9 @@ class SafetyCheck:
             return False
         cluster = ClusterState.of(with_used_memory(snapshot))
         return not predict_destinations(cluster, nodes).unschedulable
+
+
+def why_unsafe(free_capacity: FreeCapacity, removed_nodes: Collection[str], forecast: PodDestinations) -> str:
+    """Return a message if a node could run out of memory or a workload lose its spread, else ""."""
+    simulation = Simulation(free_capacity, removed_nodes, forecast)
+    return why_short_of_memory(simulation) or why_spread_is_lost(simulation, removed_nodes)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.core.forecast.fixed_workers.keep_reasons import KeepCause
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
-from agent.core.forecast.fixed_workers.memory_and_spread_check import find_pods_that_could_overfill
+from agent.core.forecast.fixed_workers.memory_check import find_pods_that_could_overfill
 from agent.core.forecast.fixed_workers.node_topology import node_for_launch
 from agent.core.forecast.fixed_workers.removable_workers import MAX_CANDIDATES, RemovableWorkers, find_removable_workers
 from agent.core.forecast.fixed_workers.replacement_forecast import forecast_replacement

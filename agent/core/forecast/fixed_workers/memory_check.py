@@ -1,0 +1,106 @@
+"""Checks that no node runs out of memory once some fixed workers (nodes that Joinery did not launch) are removed.
+
+Pods may use more memory than they request, so it is not enough that their requests fit. This examines a
+``placement_simulation``, which assigns each moving pod to a *target*: a node that would remain or be launched.
+
+A pod's *excess* (``Pod.unrequested_memory_bytes``) is the memory that it uses beyond its request. ``Pod.requests``
+includes the excess that the daemon knows. The daemon's *memory taint* keeps pods off a worker that is full of excess. A
+pod is *underestimated* if it has more excess than the daemon knows, or has any while the daemon sets no such taints.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+
+from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
+from agent.core.forecast.fixed_workers.placement_simulation import Assignment, FreeCapacity, Simulation, Target
+from agent.core.forecast.fixed_workers.pod_destinations import PodDestinations
+from agent.core.memory_usage.effective_requests import describe_effective_request
+from agent.core.memory_usage.full_nodes import find_full_nodes
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.kubernetes import Pod
+from agent.model.resources import Resources
+
+
+def find_pods_that_could_overfill(
+    snapshot: Snapshot, removed_nodes: Collection[str], forecast: PodDestinations, measured: MeasuredUsage
+) -> list[Pod]:
+    """Return underestimated pods that could overfill a node once these nodes are removed, the largest excess first."""
+    return _pods_that_could_overfill_a_node(Simulation(FreeCapacity(snapshot, measured), removed_nodes, forecast))
+
+
+def why_short_of_memory(simulation: Simulation) -> str:
+    """Return a message about a node that could run out of memory, or "" if there is none."""
+    if risky_pods := _pods_that_could_overfill_a_node(simulation):
+        worst = risky_pods[0]
+        return f"pod {worst.key} could end up on a node with too little memory: {describe_effective_request(worst)}"
+    for pod, target in simulation.assignments.values():
+        if target.is_overfull:
+            return (
+                f"the node that would take pod {pod.key} has too little memory for the measured usage of its pods and "
+                "system processes"
+            )
+    return ""
+
+
+def _pods_that_could_overfill_a_node(simulation: Simulation) -> list[Pod]:
+    """Return the underestimated pods of the first node that could run out of memory, the largest excess first.
+
+    Nothing tells kube-scheduler to keep underestimated pods apart. So this assumes the worst case for each node in
+    turn: it receives every moving underestimated pod that kube-scheduler may put there.
+    """
+    before = simulation.before
+    if not before.underestimated_pods:
+        return []
+    untainted_full_nodes = () if before.measured.daemon_taints_full_workers else before.cluster.once(find_full_nodes)
+    all_assignments = simulation.assignments.values()
+    underestimated_assignments = [
+        assignment for key, assignment in simulation.assignments.items() if key in before.underestimated_pods
+    ]
+    moving_bytes = sum(before.needed_bytes(pod) for pod, _ in all_assignments)
+    assigned_pods_by_node: dict[str, list[Pod]] = defaultdict(list)
+    for pod, target in all_assignments:
+        assigned_pods_by_node[target.node.name].append(pod)
+
+    for target in simulation.targets.values():
+        if moving_bytes <= target.unused_bytes:
+            continue  # even all moving pods together would fit
+        # Any pod may land on a full worker that lacks the memory taint. Only the daemon's plan avoids that worker.
+        assignments = all_assignments if target.node.name in untainted_full_nodes else underestimated_assignments
+        if risky_pods := _risky_pods_on(simulation, target, assigned_pods_by_node[target.node.name], assignments):
+            return risky_pods
+    return []
+
+
+def _risky_pods_on(
+    simulation: Simulation, target: Target, assigned_pods: list[Pod], assignments: Iterable[Assignment]
+) -> list[Pod]:
+    """Return the underestimated pods on the target, if there are any and stray pods could overfill it.
+
+    A stray pod is one of ``assignments`` that is assigned elsewhere, but that kube-scheduler may put here. The
+    ``assigned_pods`` are already subtracted from the target's free capacity.
+    """
+    resident_pods = (*assigned_pods, *simulation.before.cluster.pods_by_node.get(target.node.name, ()))
+    resident_excess = sum(pod.unrequested_memory_bytes for pod in resident_pods)
+    stray_pods = [
+        pod
+        for pod, planned_target in assignments
+        if planned_target is not target and _fits_for_kube_scheduler(simulation, pod, target, resident_excess)
+    ]
+    if not stray_pods and not assigned_pods:
+        return []  # the removal changes nothing on this node
+    if sum(map(simulation.before.needed_bytes, stray_pods)) <= target.unused_bytes:
+        return []
+    # These are copies with the whole excess in their requests, which is what the user is told.
+    underestimated = simulation.before.underestimated_pods
+    risky_pods = [underestimated[pod.key] for pod in (*stray_pods, *resident_pods) if pod.key in underestimated]
+    return sorted(risky_pods, key=lambda pod: (-pod.unrequested_memory_bytes, pod.key))
+
+
+def _fits_for_kube_scheduler(simulation: Simulation, pod: Pod, target: Target, resident_excess: int) -> bool:
+    """Return whether the pod fits by the requests in the manifests, which include no excess.
+
+    If 1 GiB is unrequested and the target's pods have 2 GiB of excess, kube-scheduler sees 3 GiB free. A pod that
+    requests those 3 GiB fits, whatever its own excess.
+    """
+    invisible = Resources(memory_bytes=resident_excess + pod.unrequested_memory_bytes)
+    return simulation.may_schedule(pod, target.node, target.unrequested + invisible)
