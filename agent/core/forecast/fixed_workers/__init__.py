@@ -6,7 +6,7 @@ A fixed worker is a node that Joinery did not launch. `joinery cost` recommends 
 Start with ``pod_destinations``, which runs the daemon's own decision as if some workers were being replaced.
 ``replacement_forecast`` adds the ``replacement_blockers`` and the warnings that `joinery replace` shows.
 ``removable_workers`` predicts destinations for many sets of workers, to find one that is safe and saves money.
-``removal_safety`` judges each of those sets.
+``worker_selection`` grows and prunes the set, and ``removal_safety`` judges each of those sets.
 ``cost_reduction_steps`` has the edits, such as allowing spot instances, after which that search may save more.
 ``shared_nodes`` and ``declared_needs`` are two larger edits, and ``edited_cluster`` holds the result of any edit.
 

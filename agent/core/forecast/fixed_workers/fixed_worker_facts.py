@@ -75,3 +75,7 @@ class FixedWorkerFacts(msgspec.Struct, frozen=True):
     def price_of_nodes(self, nodes: Iterable[str]) -> int:
         """Return the price of these fixed nodes, with their extras."""
         return sum(self.prices[name] + self.extras_price_by_node.get(name, 0) for name in nodes)
+
+    def coverage_lost_by(self, removed_nodes: Collection[str], launches: Sequence[Launch]) -> int:
+        """Return how much of the commitments is left unused if the launches replace these nodes."""
+        return self.lost_coverage(removed_nodes, launches, self.running_share)

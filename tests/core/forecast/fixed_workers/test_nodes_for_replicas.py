@@ -26,7 +26,7 @@ def saving(spare_price, *, api_cpu="1500m", shop_replicas=0, hand_over=True):
 
 
 def test_the_saving_is_lower_by_the_node_that_a_replica_needs_once_the_spare_worker_is_gone():
-    assert saving(LARGE_PRICE).saving == LARGE_PRICE - MEDIUM_PRICE
+    assert saving(LARGE_PRICE).instance_saving == LARGE_PRICE - MEDIUM_PRICE
 
 
 def test_a_worker_is_not_removed_if_the_node_for_a_replica_would_cost_as_much():
@@ -34,13 +34,13 @@ def test_a_worker_is_not_removed_if_the_node_for_a_replica_would_cost_as_much():
 
 
 def test_no_node_is_counted_if_another_worker_has_capacity_or_joinery_moves_no_replica():
-    assert saving(LARGE_PRICE, api_cpu="500m").saving == LARGE_PRICE
-    assert saving(LARGE_PRICE, hand_over=False).saving == LARGE_PRICE
+    assert saving(LARGE_PRICE, api_cpu="500m").instance_saving == LARGE_PRICE
+    assert saving(LARGE_PRICE, hand_over=False).instance_saving == LARGE_PRICE
 
 
 def test_free_capacity_counts_for_only_one_replica():
-    assert saving(LARGE_PRICE, api_cpu="1300m").saving == LARGE_PRICE
-    assert saving(LARGE_PRICE, api_cpu="1300m", shop_replicas=2).saving == LARGE_PRICE - MEDIUM_PRICE
+    assert saving(LARGE_PRICE, api_cpu="1300m").instance_saving == LARGE_PRICE
+    assert saving(LARGE_PRICE, api_cpu="1300m", shop_replicas=2).instance_saving == LARGE_PRICE - MEDIUM_PRICE
 
 
 def test_replicas_of_two_services_share_one_new_node():

@@ -36,7 +36,7 @@ def found(prices: dict[str, int], nodes: list[Node], pods: list[Pod], **more: An
 def test_worker_is_removable_only_if_its_pods_would_cost_less_on_a_new_node() -> None:
     pods = [pod(name, cpu="1500m", node=name) for name in ("dear", "fair")]
     result = found({"dear": LARGE, "fair": MEDIUM}, [fixed("dear"), fixed("fair")], pods)
-    assert (result.nodes, result.saving) == (("dear",), LARGE - MEDIUM)
+    assert (result.nodes, result.instance_saving) == (("dear",), LARGE - MEDIUM)
     assert [launch.instance_type for launch in result.launches] == ["t3.medium"]
     assert result.keep_reasons == {"fair": (KeepCause.NO_SAVING, "its pods would cost no less on Joinery's nodes")}
 
@@ -44,13 +44,13 @@ def test_worker_is_removable_only_if_its_pods_would_cost_less_on_a_new_node() ->
 def test_workers_that_save_money_only_together_are_removable_together() -> None:
     pods = [pod(name, cpu="500m", memory="1Gi", node=name) for name in "ab"]
     result = found({"a": MEDIUM, "b": MEDIUM}, [fixed("a", "a"), fixed("b", "b")], pods)
-    assert (result.nodes, result.saving, len(result.launches)) == (("a", "b"), MEDIUM, 1)
+    assert (result.nodes, result.instance_saving, len(result.launches)) == (("a", "b"), MEDIUM, 1)
 
 
 def test_without_a_pool_a_worker_is_removable_only_if_its_pods_fit_on_the_others() -> None:
     pods = [pod(name, cpu="500m", memory="1Gi", node=name) for name in "ab"]
     result = found({"a": MEDIUM, "b": LARGE}, [fixed("a"), fixed("b")], pods, pools=())
-    assert (result.nodes, result.saving, result.launches) == (("b",), LARGE, ())
+    assert (result.nodes, result.instance_saving, result.launches) == (("b",), LARGE, ())
     assert result.keep_reasons == {
         "a": (KeepCause.PODS, "pods would fit on no remaining node, and there is no NodePool")
     }
@@ -60,7 +60,7 @@ def test_each_worker_that_is_not_removable_has_a_reason() -> None:
     nodes = [fixed("control", **{names.CONTROL_PLANE: ""}), fixed("unknown"), fixed("bare"), fixed("db", "db")]
     pods = [pod("bare", node="bare", owner_kind=""), in_domain("db", "db")]
     result = found({"control": LARGE, "unknown": 0, "bare": LARGE, "db": LARGE}, nodes, pods)
-    assert (result.nodes, result.saving) == ((), 0)
+    assert (result.nodes, result.instance_saving) == ((), 0)
     assert {name: why.partition(";")[0] for name, (_, why) in result.keep_reasons.items()} == {
         "control": "it is a control plane node",
         "unknown": "its price is not known",
@@ -107,7 +107,7 @@ def test_only_the_most_expensive_of_very_many_workers_are_evaluated() -> None:
 
 def test_result_is_unknown_while_ec2_cannot_be_read() -> None:
     result = found({"dear": LARGE}, [fixed("dear")], [pod("web", node="dear")], instances=None)
-    assert (result.nodes, result.saving, result.kept_for(KeepCause.UNKNOWN)) == ((), 0, ["dear"])
+    assert (result.nodes, result.instance_saving, result.kept_for(KeepCause.UNKNOWN)) == ((), 0, ["dear"])
     assert result.keep_reasons["dear"][1].startswith("EC2 cannot be read")
 
 
@@ -185,7 +185,7 @@ def test_disk_and_address_costs_count_in_the_saving_and_can_cancel_it() -> None:
     result = find_removable_workers(
         world, FixedWorkerFacts({"dear": LARGE}, extras_price_by_node={"dear": 5}, extras_price_by_class={"default": 2})
     )
-    assert (result.saving, result.total_saving) == (LARGE - MEDIUM, LARGE - MEDIUM + 3)
+    assert (result.instance_saving, result.list_price_saving) == (LARGE - MEDIUM, LARGE - MEDIUM + 3)
     assert not find_removable_workers(
         world, FixedWorkerFacts({"dear": LARGE}, extras_price_by_class={"default": MEDIUM})
     ).nodes

@@ -58,7 +58,7 @@ def advice(snapshot, **facts):
     ],
 )
 def test_during_a_burst_the_saving_includes_the_price_of_a_new_node(snapshot):
-    assert advice(snapshot).saving == SAVING_WITH_NEW_NODE
+    assert advice(snapshot).instance_saving == SAVING_WITH_NEW_NODE
 
 
 @pytest.mark.parametrize(
@@ -73,14 +73,14 @@ def test_during_a_burst_the_saving_includes_the_price_of_a_new_node(snapshot):
     ],
 )
 def test_free_capacity_on_a_node_that_is_needed_anyway_costs_nothing(snapshot):
-    assert advice(snapshot).saving == LARGE_PRICE
+    assert advice(snapshot).instance_saving == LARGE_PRICE
 
 
 @pytest.mark.parametrize("autoscaled", [frozenset({("Deployment", "default", "scan")}), None])
 def test_rescheduled_pod_that_an_autoscaler_may_remove_does_not_make_its_node_permanent(autoscaled):
     snapshot = cluster(scan_pod(), launched_for="scan-0")
 
-    assert advice(snapshot, autoscaled=autoscaled).saving == SAVING_WITH_NEW_NODE
+    assert advice(snapshot, autoscaled=autoscaled).instance_saving == SAVING_WITH_NEW_NODE
 
 
 def test_a_node_that_is_still_launching_has_no_free_capacity():
@@ -90,7 +90,9 @@ def test_a_node_that_is_still_launching_has_no_free_capacity():
         claim, node_name=None, conditions=claim.conditions[:1], meta=replace(claim.meta, created_at=NOW)
     )
 
-    assert advice(replace(snapshot, claims=(launching,), nodes=(fixed("worker"),))).saving == SAVING_WITH_NEW_NODE
+    assert (
+        advice(replace(snapshot, claims=(launching,), nodes=(fixed("worker"),))).instance_saving == SAVING_WITH_NEW_NODE
+    )
 
 
 def test_if_a_burst_has_used_up_the_limit_the_advice_does_not_say_that_the_pods_fit_nowhere():
