@@ -13,10 +13,7 @@ from agent.cli.fixed_workers.read_commitments import invoice_warnings
 from agent.cli.printing import print_messages
 from agent.core.forecast.effects_on_workloads import assess_workloads
 from agent.core.forecast.fixed_workers.cpu_check import describe_cpu_shortage
-from agent.core.forecast.fixed_workers.measured_usage import (
-    MeasuredUsage,
-    find_pods_with_unknown_excess,
-)
+from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage, find_pods_with_unknown_excess
 from agent.core.forecast.fixed_workers.replacement_forecast import ReplacementForecast
 from agent.core.forecast.jobs_without_requests import warn_of_unsized_jobs
 from agent.core.forecast.missing_requests import (

@@ -120,7 +120,10 @@ def _target_name(placement: Placement) -> str:
 
 
 def _likely_targets(
-    replicas: Sequence[Pod], target_by_pod: Mapping[str, str], nodes: Mapping[str, Node], tainted_nodes: Collection[str]
+    replicas: Sequence[Pod],
+    target_by_pod: Mapping[str, str],
+    nodes: Mapping[str | None, Node],
+    tainted_nodes: Collection[str],
 ) -> set[str]:
     """Return the names of the nodes on which one workload's replicas would probably run.
 
