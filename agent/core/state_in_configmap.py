@@ -24,7 +24,7 @@ from agent.core.lifecycle.failing_pools import with_failing_pools
 from agent.core.lifecycle.launch_backoff.early_ends import updated_backoffs
 from agent.core.lifecycle.short_lived_capacity import with_early_ends
 from agent.core.lifecycle.unexpected_daemonsets import with_unexpected_daemonsets
-from agent.core.memory_usage.workload_peaks import peaks_to_store
+from agent.core.memory_usage.peak_history import peaks_to_store
 from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import Action, DeleteClaim, WriteHolds

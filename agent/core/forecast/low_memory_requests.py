@@ -15,7 +15,9 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
-from agent.core.memory_usage.workload_peaks import MIB, compute_caps_mib, pods_by_workload, updated_peaks
+from agent.core.memory_usage.safety_margin import MIB
+from agent.core.memory_usage.usage_caps import compute_caps_mib
+from agent.core.memory_usage.workload_peaks import pods_by_workload, updated_peaks
 from agent.core.state.kubelet_evictions import recent_evictions
 from agent.core.state.pod_owners import TopOwner, top_owner, workload_key
 from agent.model.inputs.memory_usage import MemoryPeak

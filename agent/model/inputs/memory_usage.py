@@ -57,8 +57,9 @@ class MemoryPeak(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The memory that decisions assume for each pod. It includes a margin, as far as the pod's node had capacity."""
 
 
-MemoryPeaksByWorkload = dict[WorkloadKey, tuple[MemoryPeak, ...]]
-"""The daily peaks of the last week, highest first."""
+PeakHistory = tuple[MemoryPeak, ...]
+"""A workload's daily peaks of the last week, highest first."""
+MemoryPeaksByWorkload = dict[WorkloadKey, PeakHistory]
 
 
 class OutOfMemoryPod(NamedTuple):

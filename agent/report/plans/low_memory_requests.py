@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from agent.core.forecast.low_memory_requests import LowRequest
-from agent.core.memory_usage.workload_peaks import MIB
+from agent.core.memory_usage.safety_margin import MIB
 from agent.report.formatting.columns import align_columns
 from agent.report.formatting.json_output import Json
 from agent.report.plans.workloads_summary import Section, format_advice_lines, format_reasons, named_rows

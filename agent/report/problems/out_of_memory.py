@@ -22,7 +22,9 @@ from msgspec.structs import replace
 from agent.core.draining.memory_leaks import LEAK_FIX, describe_leak, find_leaks
 from agent.core.draining.out_of_memory_pods import is_replacement_of_victim, why_not_movable
 from agent.core.forecast.low_memory_requests import LowRequest, find_low_requests
-from agent.core.memory_usage.workload_peaks import MIB, find_fixed_leaks, pods_by_workload, recommend_request_mib
+from agent.core.memory_usage.leaks import find_fixed_leaks
+from agent.core.memory_usage.safety_margin import MIB, recommend_request_mib
+from agent.core.memory_usage.workload_peaks import pods_by_workload
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
 from agent.core.state.kubelet_evictions import EVICTION_SERIES_WINDOW, OOM_KILLED, is_for_memory

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from agent.core.memory_usage.workload_peaks import MIB
+from agent.core.memory_usage.safety_margin import MIB
 from agent.model import names
 from agent.model.kubernetes import Taint, Toleration
 from tests.core.memory_usage.full_workers_helpers import Workers, web

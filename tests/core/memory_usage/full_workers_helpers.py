@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.memory_usage.workload_peaks import MIB
+from agent.core.memory_usage.safety_margin import MIB
 from agent.model import names
 from agent.model.actions import SetMemoryFull
 from agent.model.kubernetes import Node, Service

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.core.explanations.pods_and_nodepools import explain_pod
 from agent.core.memory_usage.effective_requests import with_used_memory
-from agent.core.memory_usage.workload_peaks import MAX_STORED_WORKLOADS, MIB
+from agent.core.memory_usage.peak_history import MAX_STORED_WORKLOADS
+from agent.core.memory_usage.safety_margin import MIB
 from agent.core.state.cluster import ClusterState
 from agent.core.state_in_configmap import plan_state_write
 from agent.kube.state_configmap import PEAK_MEMORY_KEY, decode_state_configmap

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.core.forecast.low_memory_requests import find_low_requests
-from agent.core.memory_usage.workload_peaks import MIB
+from agent.core.memory_usage.safety_margin import MIB
 from agent.core.state.cluster import ClusterState
 from agent.core.state.kubelet_evictions import recent_evictions
 from agent.model import names

@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 from agent.core.memory_usage.effective_requests import with_used_memory
-from agent.core.memory_usage.workload_peaks import MIB
+from agent.core.memory_usage.safety_margin import MIB
 from agent.model.inputs.memory_usage import MemoryPeak
 from agent.model.inputs.stored_state import StateConfigMap
 from tests.build import NOW
