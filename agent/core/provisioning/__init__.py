@@ -4,6 +4,7 @@ Start with ``provisioner``, which collects those pods and has ``scheduler_input`
 them. It calls ``all_or_nothing_gangs``, which calls ``pod_priority``, which calls ``scheduler``. The other modules
 serve these four:
 
+* The steps of ``all_or_nothing_gangs``: ``gang_scheduling``.
 * One run of the scheduler: ``scheduling_run`` is its state, ``scheduler_steps`` has its steps, and ``run_result``
   builds its result.
 * Capacity that no pending pod asks for: ``headroom``, ``capacity_buffers``, ``static_pools``,
