@@ -22,7 +22,7 @@ from agent.core.disruption.methods.repair import RepairMethod
 from agent.core.disruption.methods.static_scale_down import StaticScaleDownMethod
 from agent.core.disruption.methods.underutilization import UnderutilizationMethod
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
-from agent.core.disruption.terminate_first import TerminateFirst
+from agent.core.disruption.terminate_first.method import TerminateFirst
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.exception_barrier import ExceptionBarrier
 from agent.core.state.disruption_policies import policy_of

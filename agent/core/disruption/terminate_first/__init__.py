@@ -1,0 +1,1 @@
+"""Terminates a node before its replacement is launched, if no limit has room for both. Start with ``method``."""
