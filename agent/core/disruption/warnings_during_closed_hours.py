@@ -1,10 +1,13 @@
-"""Postpones the warning about a halted move if a closed NodePool may be the cause.
+"""Postpones the warning about a stalled move if a closed NodePool may be the cause.
 
-A move is *halted*, or stalled, when an evicted pod's replacement does not become ready. That normally needs the user's
+A move is *stalled* when an evicted pod's replacement does not become ready. That normally needs the user's
 attention. But a pool can be closed at night (the annotation ``joinery.sh/closed``), and its pods are then pending.
-Suppose that an application has moved to a node outside the pool at closing time, while its database waits for the
-morning. The application is unready, yet nothing is wrong. So the timeout for the warning starts only when the pool has
-opened and the pods that waited for it have started.
+So the timeout for the warning starts only when the pool has opened and the pods that waited for it have started:
+
+* 20:00  The pool closes. An application moves to a node outside it, while its database stays pending.
+* 20:05  The application turns unready for lack of its database. Nothing is wrong.
+* 07:00  The pool opens.
+* 07:03  The database starts, as the last pod that waited. The timeout counts from here.
 """
 
 from collections.abc import Iterator
@@ -18,12 +21,12 @@ from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import launches_resume_at
 from agent.core.state.failing_pods import has_start_error
-from agent.model.kubernetes import Pod
+from agent.model.kubernetes import NodePool, Pod
 from agent.model.plan import Notice
 
 
-def halted_move_warnings(cluster: ClusterState) -> Iterator[tuple[datetime, Notice]]:
-    """Yield the time at which each halted move's warning is due, with the warning. That may be the next morning."""
+def postponed_stalled_move_warnings(cluster: ClusterState) -> Iterator[tuple[datetime, Notice]]:
+    """Yield the time at which each stalled move's warning is due, with the warning. That may be the next morning."""
     for due_at, warning in stalled_move_warnings(cluster):
         due_times = [due_at]
         pod = cluster.once(_pods_possibly_waiting_for_others).get(warning.uid)  # the warning is attached to a pod
@@ -38,22 +41,31 @@ def _pods_possibly_waiting_for_others(cluster: ClusterState) -> dict[str, Pod]:
 
 
 def _recovery_times(cluster: ClusterState, pod: Pod) -> Iterator[datetime]:
-    """Yield when each pool is back in service, for the pools that suit the pod and were closed as it turned unready."""
-    now = cluster.snapshot.now
-    unready_since = pod.ready_since or pod.meta.created_at or now  # ``ready_since`` is the last change, either way
+    """Yield when each pool whose closing may explain the unready pod is back in service."""
     for pool in cluster.snapshot.pools:
-        opens_at = launches_resume_at(pool, min(unready_since, now))  # None if the pool was open then
-        # A pool can also be closed for good, which must not suppress the warning.
-        if opens_at is None or opens_at - unready_since > LONG_WEEKEND or not may_run_in(pod, pool):
+        opens_at = _reopening_time(pool, pod, cluster.snapshot.now)
+        if opens_at is None or not may_run_in(pod, pool):
             continue
         if recovered_at := cluster.once(_last_start_of_waiting_pods, pool.name, opens_at):
             yield recovered_at
 
 
+def _reopening_time(pool: NodePool, unready_pod: Pod, now: datetime) -> datetime | None:
+    """If the pod turned unready while the pool was closed, return when the pool opens again. Otherwise return None."""
+    # ``ready_since`` is the last change of the Ready condition, in either direction.
+    unready_since = unready_pod.ready_since or unready_pod.meta.created_at or now
+    opens_at = launches_resume_at(pool, min(unready_since, now))  # a timestamp in the future counts as now
+    if opens_at is None:
+        return None
+    is_closed_for_good = opens_at - unready_since > LONG_WEEKEND  # that must not suppress the warning
+    return None if is_closed_for_good else opens_at
+
+
 def _last_start_of_waiting_pods(cluster: ClusterState, pool_name: str, opens_at: datetime) -> datetime | None:
     """Return when the last pod that waited for the pool's opening started, or None if no pod waited.
 
-    A pod that has not started yet counts as starting at ``opens_at``.
+    A pod that has not started yet counts as starting at ``opens_at``, so one that never starts cannot postpone the
+    warning forever.
     """
     now = cluster.snapshot.now
     pool = next(pool for pool in cluster.snapshot.pools if pool.name == pool_name)
