@@ -26,9 +26,15 @@ def overnight_blocker(
 
     The node's deadline overrides a PDB, but not the need for an EBS CSI controller.
     """
+    return _pdb_blocker(cluster, candidate, pending_pods) or _ebs_controller_blocker(cluster, pending_pods)
+
+
+def _pdb_blocker(
+    cluster: ClusterState, candidate: Candidate, pending_pods: Collection[Pod]
+) -> DisruptionBlocker | None:
     violation = find_violated_pdb(cluster, pending_pods)
-    if violation is None or blocker_override_deadline(cluster, candidate, CLOSED):
-        return _ebs_controller_blocker(cluster, pending_pods)
+    if violation is None or blocker_override_deadline(cluster, candidate, reason=CLOSED) is not None:
+        return None
     pdb, unavailable_pods = violation
     subject = f"PodDisruptionBudget {pdb.key}"
     message = (
