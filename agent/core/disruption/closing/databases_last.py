@@ -1,11 +1,13 @@
-"""Drains the nodes with databases last when a NodePool closes.
+"""Drains the nodes with databases last when a NodePool closes, which is a scheduled shutdown, such as for the night.
 
 Their clients would otherwise lose their last writes and turn unready, and a PodDisruptionBudget may reject the eviction
-of an unready pod all night. Databases also wait for unfinished Jobs (``databases_at_closing``).
+of an unready pod all night. So a database waits for two things: the nodes of earlier stages (``StageOrder``), and
+unfinished Jobs (``database_blocker``).
 """
 
 from collections.abc import Collection, Iterable
 from enum import IntEnum
+from typing import Final
 
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
@@ -25,30 +27,31 @@ class Stage(IntEnum):
 
 
 class StageOrder:
-    """Makes a node wait until the nodes of earlier stages are drained."""
+    """Makes a node wait while the shutdown is under way and an earlier stage is unfinished.
+
+    The shutdown is under way while a node of a closed pool drains. If none does, no node waits, so a stage that cannot
+    begin does not hold up the later ones.
+    """
 
     def __init__(
         self, cluster: ClusterState, draining_nodes: Iterable[NodeName], waiting_stages: Iterable[Stage]
     ) -> None:
-        """``waiting_stages`` are those of the nodes that only wait for their turn. They hold up later stages too."""
+        """``waiting_stages`` are those of the nodes that only await their turn, in this plan or a later one."""
         closing_nodes = [name for name in draining_nodes if is_in_closed_pool(cluster, name)]
-        self._has_closing_node = bool(closing_nodes)
-        """Whether a node of a closed pool is draining. Stages wait for each other only while one is."""
-        self._unfinished_stages = set(waiting_stages)
+        unfinished_stages = set(waiting_stages)
         for name in closing_nodes:
             if running_pods := _workload_pods(cluster, name):
-                self._unfinished_stages.add(stage_of(running_pods))
+                unfinished_stages.add(stage_of(running_pods))
         if cluster.once(find_unready_replacement):
             # An evicted pod's replacement is starting, and may need a database to become ready.
-            self._unfinished_stages.add(Stage.NO_DATABASE)
+            unfinished_stages.add(Stage.NO_DATABASE)
+        self._current_stage: Final = min(unfinished_stages, default=max(Stage))
+        self._has_draining_node: Final = bool(closing_nodes)
 
-    def record_drain(self) -> None:
-        """Record that this plan drains a node of a closed pool."""
-        self._has_closing_node = True
-
-    def find_blocker(self, candidate: Candidate, stage: Stage) -> DisruptionBlocker | None:
-        """Return a blocker if an earlier stage is unfinished, else None."""
-        if self._has_closing_node and min(self._unfinished_stages, default=stage) < stage:
+    def find_blocker(self, candidate: Candidate, stage: Stage, *, has_planned_drain: bool) -> DisruptionBlocker | None:
+        """Return a blocker if the node has to wait. ``has_planned_drain``: this plan drains a closed pool's node."""
+        is_under_way = self._has_draining_node or has_planned_drain
+        if is_under_way and stage > self._current_stage:
             message = "databases are evicted last in a scheduled shutdown, because other pods may need them"
             return DisruptionBlocker(f"NodePool {candidate.pool.name}", message, kind=BlockerKind.REPLICAS)
         return None
