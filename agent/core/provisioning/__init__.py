@@ -20,6 +20,6 @@ serve these four:
 * The results: ``nodeclaims`` drafts the NodeClaims. ``unschedulable_reasons``, ``instance_type_mismatches`` and
   ``limit_reasons`` explain why a pod gets no node.
 
-``image_baking`` runs after scheduling, and uses the ``baking_*`` modules. It prepares AMIs from which nodes start
+``image_baking`` runs after scheduling, and uses the package ``baking``. It prepares AMIs from which nodes start
 faster.
 """

@@ -11,7 +11,7 @@ from typing import Final
 
 from agent.core.lifecycle import image_bakes
 from agent.core.lifecycle.nodeclaim_launch import stored_launch_request_of
-from agent.core.provisioning.baking_cycle import BakingCycle
+from agent.core.provisioning.baking.cycle import BakingCycle
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.model import actions, names
 from agent.model.reasons import Reason
@@ -32,6 +32,7 @@ def plan_cleanup(cycle: BakingCycle, needed_test_claims: set[str], needed_bakes:
     """
     snapshot = cycle.cluster.snapshot
     _delete_finished_test_nodes(cycle, needed_test_claims)
+    _wake_for_quota_retry(cycle)
     _terminate_finished_builders(cycle)
     if not cycle.has_ec2_listings or snapshot.configmap.paused:
         return snapshot.in_process_state.unused_images
@@ -40,8 +41,9 @@ def plan_cleanup(cycle: BakingCycle, needed_test_claims: set[str], needed_bakes:
     previously_unused = snapshot.in_process_state.unused_images
     unused_since = {image_id: previously_unused.get(image_id, cycle.now) for image_id in unused_ids}
     for image_id in unused_ids:
-        # ``wait_until`` returns False once the time has come. Until then, it asks for another decision at that time.
-        if not cycle.wait_until(unused_since[image_id] + _DEREGISTER_AFTER):
+        due_at = unused_since[image_id] + _DEREGISTER_AFTER
+        cycle.wake_at(due_at)
+        if cycle.now >= due_at:
             reason = Reason("Unused", f"no EC2NodeClass or node needs the baked image {image_id}")
             cycle.actions.append(actions.DeregisterImage(reason, image_id))
     _delete_orphaned_ebs_snapshots(cycle)
@@ -58,11 +60,15 @@ def _delete_finished_test_nodes(cycle: BakingCycle, needed_test_claims: set[str]
             cycle.actions.append(actions.DeleteClaim(reason=reason, claim=object_ref(claim.meta)))
 
 
-def _terminate_finished_builders(cycle: BakingCycle) -> None:
+def _wake_for_quota_retry(cycle: BakingCycle) -> None:
+    """Decide again soon if a builder or test node is freeing a quota for which EC2 has rejected another launch."""
     for instance in cycle.cluster.instances_by_id.values():
-        # A node that EC2 rejected for a quota is retried soon if a builder or test node is freeing that quota.
         if image_bakes.quota_errors_caused_by(cycle.cluster, instance):
             cycle.wake_times.append(cycle.now + image_bakes.QUOTA_RETRY_DELAY)
+
+
+def _terminate_finished_builders(cycle: BakingCycle) -> None:
+    for instance in cycle.cluster.instances_by_id.values():
         if not instance.bake or not instance.alive:  # only a builder has a bake ID
             continue
         is_overdue = cycle.now - instance.launched_at >= image_bakes.bake_timeout(cycle.cluster)
@@ -95,7 +101,9 @@ def _delete_orphaned_ebs_snapshots(cycle: BakingCycle) -> None:
     for ebs_snapshot in cycle.baking.snapshots:
         if ebs_snapshot.id in used_ids or ebs_snapshot.bake in bakes_with_unknown_snapshots:
             continue
-        if not cycle.wait_until(ebs_snapshot.created_at + _MIN_EBS_SNAPSHOT_AGE):
+        due_at = ebs_snapshot.created_at + _MIN_EBS_SNAPSHOT_AGE
+        cycle.wake_at(due_at)
+        if cycle.now >= due_at:
             reason = Reason("Unused", f"the baked image of snapshot {ebs_snapshot.id} no longer exists")
             cycle.actions.append(actions.DeleteSnapshot(reason, ebs_snapshot.id))
 

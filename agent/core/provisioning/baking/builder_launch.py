@@ -1,0 +1,141 @@
+"""Plans the launch of a *builder*, the instance whose disk becomes a baked image (an AMI), or says what prevents it.
+
+Baking is optional, so the launch must take nothing that pods need, such as the rest of a limit or of EC2's quota.
+A ``BakeRecord`` says how far a bake has got, and is stored in an annotation of the EC2NodeClass.
+"""
+
+from agent.core.lifecycle import image_bakes
+from agent.core.lifecycle.image_bakes import BakeRecipe
+from agent.core.provisioning.baking.blockers import (
+    HELD_BACK,
+    Blocker,
+    may_launch_now,
+    why_baking_is_blocked,
+    why_quota_blocks,
+)
+from agent.core.provisioning.baking.builder_offerings import MAX_BUILDER_PRICE, PricedOverride, builder_offerings
+from agent.core.provisioning.baking.cycle import BakingCycle
+from agent.core.provisioning.baking.image_test_offerings import POOL_AT_LIMIT, cheapest_launch
+from agent.core.state.cluster import object_ref
+from agent.model import actions, names
+from agent.model.baking.bake_ids import format_bake_id
+from agent.model.baking.records import BakeRecord
+from agent.model.ec2 import FleetOverride, NodeClass
+from agent.model.reasons import Reason
+
+
+def plan_builder(
+    cycle: BakingCycle,
+    node_class: NodeClass,
+    recipe: BakeRecipe,
+    records: dict[str, BakeRecord],
+    cause: str,
+    *,
+    are_records_saved: bool,
+) -> Reason | None:
+    """Add the launch to ``cycle.actions`` if it is allowed now. A wait with a known end goes to ``cycle.wake_times``.
+
+    Return what blocks it, for the class's condition Baked, or None if it is planned or only delayed briefly. It is
+    delayed unless ``are_records_saved``: the class's annotation already has the bake records that it is based on.
+    ``records`` are those records by architecture, and ``cause`` says why the builder is needed.
+    """
+    architecture = recipe.base_image.architecture
+    previous_record = records.get(architecture)
+    is_requested = is_bake_requested(node_class, previous_record)
+    if blocker := why_baking_is_blocked(cycle, node_class, recipe, is_requested=is_requested):
+        return blocker.wait_for_end(cycle)
+    offerings = _choose_builder_offerings(cycle, node_class, recipe, is_requested=is_requested)
+    if isinstance(offerings, Blocker):
+        return offerings.wait_for_end(cycle)
+
+    if cycle.limit_tracker.check_cluster_limits() is not None:
+        # A cluster-wide limit forbids any launch now. If that limit is launchesPerMinute, decide again when it ends.
+        if (allowed_at := cycle.limit_tracker.next_launch_at()) is not None:
+            cycle.wake_times.append(allowed_at)
+    elif are_records_saved and may_launch_now(cycle, node_class):
+        # The builder counts as the most expensive offering that EC2 may choose.
+        most_expensive = offerings[-1]
+        record = _new_record(cycle, node_class, recipe, previous_record, most_expensive.override)
+        launch = actions.LaunchBuilder(
+            reason=Reason("Baking", f"bakes an {architecture} image for EC2NodeClass {node_class.name}: {cause}"),
+            name=node_class.name,
+            node_class=object_ref(node_class.meta),
+            architecture=architecture,
+            records=records | {architecture: record},
+            containers=recipe.container_images,
+            candidates=tuple(offering.override for offering in offerings),
+            price_nano_usd=most_expensive.price,
+        )
+        cycle.actions.append(launch)
+    return None
+
+
+def _choose_builder_offerings(
+    cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe, *, is_requested: bool
+) -> list[PricedOverride] | Blocker:
+    """Return the offerings for a builder within the limits and quotas, cheapest first, or why there are none."""
+    settings = cycle.cluster.snapshot.settings
+    # A cluster may be at a limit for weeks, so the limits are checked before the slower choice of a builder.
+    at_cluster_limit = Blocker(HELD_BACK, "maxNodes or maxPricePerHour does not allow a builder")
+    if cycle.pods_hit_cluster_limit or cycle.limit_tracker.node_count >= settings.max_nodes:
+        return at_cluster_limit
+
+    if blocker := _why_pools_allow_no_test(cycle, node_class, recipe):
+        return blocker
+
+    offerings = builder_offerings(cycle.cluster, node_class, recipe.base_image)
+    if not offerings:
+        max_price = f"${MAX_BUILDER_PRICE / 1e9:.2f}/h"
+        return Blocker(
+            "NoBuilder",
+            "no image is baked for now: the temporary instance that builds it must be on-demand and cost at most "
+            f"{max_price} (a built-in limit), and no such type is available. Nodes still launch, so no action is "
+            "needed",
+        )
+    cheapest_type = offerings[0].override.instance_type
+    if blocker := why_quota_blocks(cycle, node_class, cheapest_type, "on-demand", is_requested=is_requested):
+        return blocker
+
+    if settings.max_price_nano_usd is not None:
+        remaining_budget = settings.max_price_nano_usd - cycle.limit_tracker.total_price
+        offerings = [offering for offering in offerings if offering.price <= remaining_budget]
+    if not offerings:
+        return at_cluster_limit
+    return offerings
+
+
+def _why_pools_allow_no_test(cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe) -> Blocker | None:
+    """Return a blocker if the NodePools' limits leave no room for a test node. An untested image is never used."""
+    pools = image_bakes.pools_of(cycle.cluster, node_class)
+    outcome = cheapest_launch(cycle.cluster, cycle.limit_tracker, pools, recipe.base_image, max_price=None)
+    if isinstance(outcome, Reason) and outcome.code == POOL_AT_LIMIT:
+        return Blocker(HELD_BACK, f"no image could be tested: {outcome}")
+    return None
+
+
+def _new_record(
+    cycle: BakingCycle,
+    node_class: NodeClass,
+    recipe: BakeRecipe,
+    previous: BakeRecord | None,
+    most_expensive: FleetOverride,
+) -> BakeRecord:
+    """Return the record of a bake that begins now. It keeps what ``previous`` knows about the earlier images."""
+    record = BakeRecord(
+        bake=format_bake_id(recipe.id, cycle.now),
+        began_or_failed_at=cycle.now,
+        offering=(most_expensive.instance_type, most_expensive.zone),
+        generation=node_class.meta.generation,
+        handled_request=node_class.meta.annotations.get(names.BAKE_NOW, ""),
+        is_user_requested=is_bake_requested(node_class, previous),
+    )
+    if previous is None:
+        return record
+    return record.with_history_of(previous, existing_images=[image.id for image in cycle.baking.images])
+
+
+def is_bake_requested(node_class: NodeClass, record: BakeRecord | None) -> bool:
+    """Return whether `joinery bake` has asked for a bake that has not begun."""
+    request = node_class.meta.annotations.get(names.BAKE_NOW, "")
+    handled_request = record.handled_request if record is not None else ""
+    return bool(request) and request != handled_request
