@@ -76,10 +76,10 @@ def _free_bytes_beside(cluster: ClusterState, node: Node, pods: Iterable[Pod]) -
     for pod in pods:
         planned_bytes = pod.requests.memory_bytes  # its request plus its excess
         used_bytes = snapshot.used_memory.get(pod.key, planned_bytes)
-        # Unlike in a plan, a pod that has been ready for a while, and has no excess, counts only for what it uses.
+        # A pod that has been ready for a while, and has no excess, counts only for what it uses.
         # Otherwise the taint would send pods from a large node with idle memory to a small one without.
         is_settled = not pod.unrequested_memory_bytes and is_stably_ready(pod, snapshot.now)
-        remaining_bytes -= max(used_bytes, 0 if is_settled else planned_bytes)
+        remaining_bytes -= used_bytes if is_settled else max(used_bytes, planned_bytes)
     return remaining_bytes
 
 

@@ -66,14 +66,14 @@ def explain_missing_metrics(node_names: Sequence[str], requests: Iterable[Certif
         causes.append(
             "nobody has approved the request for a kubelet serving certificate of "
             f"{format_node_names(nodes_with_csr)}; check that the request lists only the names and addresses of the "
-            f"node's instance: `kubectl describe csr {shell_quote(*csr_names)}`; then approve it: `kubectl "
-            f"certificate approve {shell_quote(*csr_names)}`"
+            f"node's instance: `kubectl describe csr {shell_quote(*csr_names)}`; then approve it: "
+            f"`kubectl certificate approve {shell_quote(*csr_names)}`"
         )
     if other_nodes:
         causes.append(
             f"on {format_node_names(other_nodes)}, metrics-server probably cannot reach the kubelet's port 10250, or "
-            "the kubelet's certificate is self-signed (see docs/workloads/memory.md); to see which: `kubectl logs -n "
-            "kube-system deployment/metrics-server --tail 20`"
+            "the kubelet's certificate is self-signed (see docs/workloads/memory.md); to see which: "
+            "`kubectl logs -n kube-system deployment/metrics-server --tail 20`"
         )
     return "; ".join(causes)
 

@@ -134,13 +134,13 @@ def _may_skip_test(cluster: ClusterState, claim: NodeClaim) -> bool:
 
 def _is_scale_up(cluster: ClusterState, claim: NodeClaim) -> bool:
     """Return whether the NodeClaim was launched for pods that were pending then, and for none that ran elsewhere."""
-    launched_at = claim.meta.created_at or cluster.snapshot.now
+    claim_created_at = claim.meta.created_at or cluster.snapshot.now
     pods_by_key = cluster.once(_pods_by_key)
     pods = [pods_by_key[key] for key in pods_launched_for(claim) if key in pods_by_key]
-    if any(pod.started_at is not None and pod.started_at < launched_at for pod in pods):
-        return False
+    has_moved_pod = any(pod.started_at is not None and pod.started_at < claim_created_at for pod in pods)
     # A pod that is younger than the NodeClaim does not count: it replaces a StatefulSet's pod of the same name.
-    return any((pod.meta.created_at or launched_at) <= launched_at for pod in pods)
+    has_original_pod = any(pod.meta.created_at is None or pod.meta.created_at <= claim_created_at for pod in pods)
+    return has_original_pod and not has_moved_pod
 
 
 def _pods_by_key(cluster: ClusterState) -> dict[names.PodKey, Pod]:
