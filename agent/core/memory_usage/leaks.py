@@ -9,9 +9,7 @@ from typing import Final
 
 from agent.core.memory_usage.safety_margin import MIB
 from agent.core.state.failing_pods import is_stably_ready
-from agent.core.state.kubelet_evictions import (
-    memory_evictions_by_workload,
-)
+from agent.core.state.kubelet_evictions import memory_evictions_by_workload
 from agent.core.state.pod_owners import revision_of
 from agent.model.inputs.memory_usage import KubeletEviction
 from agent.model.inputs.snapshot import Snapshot

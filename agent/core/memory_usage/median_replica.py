@@ -12,10 +12,7 @@ import msgspec
 
 from agent.core.memory_usage.safety_margin import MIB, mib_with_margin
 from agent.core.state.failing_pods import is_stably_ready
-from agent.core.state.kubelet_evictions import (
-    EVICTION_SERIES_WINDOW,
-    is_for_memory,
-)
+from agent.core.state.kubelet_evictions import EVICTION_SERIES_WINDOW, is_for_memory
 from agent.model.inputs.memory_usage import KubeletEviction, MemoryPeak
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod

@@ -10,9 +10,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from agent.core.memory_usage.safety_margin import MARGIN, MIB, STEP_MIB, mib_with_margin
-from agent.core.state.kubelet_evictions import (
-    usable_memory_bytes,
-)
+from agent.core.state.kubelet_evictions import usable_memory_bytes
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey

@@ -17,16 +17,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from agent.core.provisioning.gang_backoffs import (
-    must_release_nodes,
-    next_backoff,
-    next_decision_time,
-    why_blocked,
-)
-from agent.core.provisioning.gang_scheduling.incomplete import (
-    ReasonsByGang,
-    without_gangs,
-)
+from agent.core.provisioning.gang_backoffs import must_release_nodes, next_backoff, next_decision_time, why_blocked
+from agent.core.provisioning.gang_scheduling.incomplete import ReasonsByGang, without_gangs
 from agent.core.provisioning.gang_scheduling.leaving_out import leave_out_until_complete
 from agent.core.provisioning.gang_scheduling.messages import with_gang_failures
 from agent.core.provisioning.gang_scheduling.retries import retry_one_by_one

@@ -10,9 +10,7 @@ from typing import Final, NamedTuple
 from agent.core.lifecycle import image_bakes
 from agent.core.lifecycle.image_bakes import BakeRecipe
 from agent.core.provisioning.baking.cycle import BakingCycle
-from agent.core.provisioning.baking.image_test_offerings import (
-    cheapest_test_node,
-)
+from agent.core.provisioning.baking.image_test_offerings import cheapest_test_node
 from agent.core.provisioning.baking.vcpu_quotas import why_quota_is_tight
 from agent.core.provisioning.provisioner import may_launch
 from agent.model import names

@@ -9,9 +9,7 @@ from typing import Final
 
 import msgspec
 
-from agent.core.provisioning.gang_backoffs import (
-    PoolReasons,
-)
+from agent.core.provisioning.gang_backoffs import PoolReasons
 from agent.core.provisioning.gang_scheduling.messages import with_fitting_count
 from agent.core.provisioning.pod_priority import LIMIT_REASON_CODES
 from agent.core.scheduling.gangs import Gang

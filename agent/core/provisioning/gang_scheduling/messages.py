@@ -7,9 +7,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from agent.core.provisioning.gang_backoffs import (
-    PoolReasons,
-)
+from agent.core.provisioning.gang_backoffs import PoolReasons
 from agent.core.scheduling.gangs import GANG_INCOMPLETE, Gang
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.model.reasons import Reason, SchedulingFailure, pluralize

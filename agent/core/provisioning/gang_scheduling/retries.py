@@ -11,9 +11,7 @@ from typing import Final
 
 import msgspec
 
-from agent.core.provisioning.gang_backoffs import (
-    PoolReasons,
-)
+from agent.core.provisioning.gang_backoffs import PoolReasons
 from agent.core.provisioning.gang_scheduling.incomplete import (
     ReasonsByGang,
     contested_gangs_by_rank,
