@@ -1,10 +1,17 @@
-"""Converts a node's devices (its *inventory*) into amounts of the virtual resources that pods request.
+"""Converts a node's devices (its *inventory*) into amounts of the virtual resources that stand for ResourceClaims.
 
-``virtual_resources`` lists those resources. Which of them exist depends on the pods' ResourceClaims, so the conversion
-starts from the ``RequestedResources`` that ``claim_registry`` has collected. A pod fits on no node if it requests
-a resource for which this module reports no amount.
+Resource            A pod requests                      A node supplies
+------------------  ----------------------------------  ----------------------------------------------
+``DRIVER``          its number of devices               its free devices, or their free shares
+``capacity-NAME``   what it consumes of shared devices  what its shared devices have left
+``counter-NAME``    what its partitions consume         what its physical devices have left
+``paused-DIGEST``   1 while its claims are paused       plenty
+``all-DRIVER``      1, or all for allocationMode: All   plenty, if it has such a device
+``DIGEST``          1                                   how many times its devices satisfy the claims
 
-A *shared* device serves several ResourceClaims at once. ``allocation`` defines capacities, counters and variants.
+``DIGEST`` is a hash of a pod's claims. Extended resources that a DeviceClass serves are counted in the same way.
+A *shared* device serves several claims at once, and each consumes some of its *capacities*, such as memory.
+A *partition*, such as a MIG slice, consumes *counters* of its physical device.
 """
 
 import math
@@ -41,21 +48,43 @@ class DeviceSupply:
         return self._cache[inventory]
 
     def _compute_amounts(self, inventory: DeviceInventory) -> dict[str, int]:
-        amounts: Counter[str] = self._index.device_counts(inventory)
-        for name in self._requested.sizes_by_capacity:
-            amounts[CAPACITY_PREFIX + name] += self._guaranteed_capacity(inventory, name)
+        device_counts = self._index.device_counts(inventory)
+        amounts = Counter(device_counts)
+        amounts.update(self._guaranteed_capacities(inventory))
         amounts.update(self._remaining_counters(inventory))
-        # A pause must not keep pods off existing nodes or other NodePools, so every inventory provides its resource.
-        for resource in self._paused_resources:
-            if resource.startswith(PAUSED_PREFIX):
-                amounts[resource] += MORE_THAN_MAX_PODS
-        # An ordinary claim requests 1 of this resource. One with `allocationMode: All` requests all, and so is alone.
-        for driver in self._index.drivers_claimed_whole:
-            if amounts[DEVICE_RESOURCE_PREFIX + driver]:
-                amounts[all_devices_resource(driver)] += MORE_THAN_MAX_PODS
-        for resource, variants in self._requested.variants_by_resource.items():
-            amounts[resource] += count_allocations(variants, inventory, self._index.matches)
+        amounts.update(self._pause_amounts())
+        amounts.update(self._all_devices_amounts(device_counts))
+        amounts.update(self._allocation_counts(inventory))
         return {resource: amount for resource, amount in amounts.items() if amount > 0}
+
+    def _pause_amounts(self) -> dict[str, int]:
+        """Return plenty of each ``paused-DIGEST`` resource, so that a pause affects only one NodePool's new nodes.
+
+        Pods with the paused claims request the resource. That NodePool lists it in ``missing_devices``, and so launches
+        nothing for them. Pauses without the prefix name a device count, which nodes supply anyway.
+        """
+        return {name: MORE_THAN_MAX_PODS for name in self._paused_resources if name.startswith(PAUSED_PREFIX)}
+
+    def _all_devices_amounts(self, device_counts: Counter[str]) -> dict[str, int]:
+        """Return the ``all-DRIVER`` amounts. A claim with ``allocationMode: All`` takes all of one, and so is alone."""
+        return {
+            all_devices_resource(driver): MORE_THAN_MAX_PODS
+            for driver in self._index.drivers_claimed_whole
+            if device_counts[DEVICE_RESOURCE_PREFIX + driver]
+        }
+
+    def _allocation_counts(self, inventory: DeviceInventory) -> dict[str, int]:
+        """Return how many times the devices can satisfy each ``DIGEST`` and each extended resource."""
+        return {
+            resource: count_allocations(variants, inventory, self._index.matches)
+            for resource, variants in self._requested.variants_by_resource.items()
+        }
+
+    def _guaranteed_capacities(self, inventory: DeviceInventory) -> dict[str, int]:
+        return {
+            CAPACITY_PREFIX + name: self._guaranteed_capacity(inventory, name)
+            for name in self._requested.sizes_by_capacity
+        }
 
     def _guaranteed_capacity(self, inventory: DeviceInventory, name: str) -> int:
         """Return how much of a capacity the node's devices are sure to provide, in whichever order pods arrive.
@@ -66,7 +95,7 @@ class DeviceSupply:
         request_sizes = self._requested.sizes_by_capacity[name]
         unit = math.gcd(*request_sizes)  # any mix of requests consumes a multiple of this; sizes are never 0
         largest_request = max(request_sizes)
-        consumed = dict(inventory.consumed)
+        consumed_by_device_and_name = dict(inventory.consumed)
 
         remaining_per_device = []
         unshared_device_count = 0
@@ -76,7 +105,7 @@ class DeviceSupply:
             if device.is_shareable:
                 for capacity in device.capacities:
                     if capacity.name == name:
-                        remaining = max(0, capacity.total - consumed.get((device_index, name), 0))
+                        remaining = max(0, capacity.total - consumed_by_device_and_name.get((device_index, name), 0))
                         remaining_per_device.append(remaining // unit * unit)
             elif (device.driver, name) in self._index.shared_capacities:  # its driver shares other devices
                 unshared_device_count += 1
@@ -103,9 +132,9 @@ class DeviceSupply:
                 remaining[resource] = MORE_THAN_MAX_PODS * largest_request
             return remaining
 
-        consumed = dict(inventory.consumed)
+        consumed_by_set_and_name = dict(inventory.consumed)
         for (counter_set, name), total in totals.items():
             resource = COUNTER_PREFIX + name
             if resource in self._requested.largest_counter_requests:
-                remaining[resource] += max(0, total - consumed.get((counter_set, name), 0))
+                remaining[resource] += max(0, total - consumed_by_set_and_name.get((counter_set, name), 0))
         return remaining
