@@ -7,28 +7,32 @@ Each ResourceClaim of a pod falls into one of three cases:
 * It is allocated, and will stay so. The pod can run only where those devices are (``PodClaims.node_terms``).
 * It is missing or unusable (``PodClaims.error``).
 
+In the first case, ``adminAccess`` also restricts the pod to the existing nodes that have the devices.
+
 In this module, "claim" always means ResourceClaim.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import product
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.core.devices.device_index import DeviceIndex
-from agent.core.devices.virtual_resources import pause_resource_for
 from agent.core.scheduling.eviction_rules import find_pdbs_of
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.devices import DeviceAllocation, DeviceObjects, NodeSelectorTerms, ResourceClaimSpec
-from agent.model.kubernetes import Pod
-from agent.model.names import NodeName, PodKey
+from agent.model.devices import DeviceAllocation, DeviceObjects, NodeSelectorTerms, ResourceClaim, ResourceClaimSpec
+from agent.model.kubernetes import Pod, PodResourceClaim
 from agent.model.scheduling_constraints import Requirement, single_required_value
 
 _NO_SOURCE_ERROR: Final = "an entry of its resourceClaims has neither resourceClaimName nor resourceClaimTemplateName"
+_ADMIN_ACCESS_REASON: Final = (
+    "it claims devices with adminAccess, which is for monitoring devices; Joinery launches no node for such a pod"
+)
 
 
 class PodClaims(msgspec.Struct):
@@ -46,7 +50,7 @@ class PodClaims(msgspec.Struct):
     is_allocated: bool = True
     """Whether all claims in ``to_allocate`` have devices at present."""
     error: str = ""
-    """Why no node at all can run the pod, or ""."""
+    """Why no node at all can run the pod, or "". Of several reasons, this is the last claim's."""
     no_launch_reason: str = ""
     """Why no node is launched for the pod, although an existing one may run it, or ""."""
 
@@ -55,12 +59,25 @@ class PodClaims(msgspec.Struct):
         return tuple(self.to_allocate.values())
 
 
+class _NeedsDevices(NamedTuple):
+    key: str
+    spec: ResourceClaimSpec
+    is_allocated: bool
+
+
+class _KeepsDevices(NamedTuple):
+    node_terms: NodeSelectorTerms
+
+
+class _Unusable(NamedTuple):
+    error: str
+
+
 class PodClaimsIndex:
     """The claims of all unfinished pods in one snapshot."""
 
     def __init__(self, cluster: ClusterState, objects: DeviceObjects, devices: DeviceIndex) -> None:
         """Look up the claims of every unfinished pod. Claims and templates are keyed by ``namespace/name``."""
-        self._cluster = cluster
         self._devices = devices
         self._claims = {f"{claim.meta.namespace}/{claim.meta.name}": claim for claim in objects.claims}
         self._templates = {
@@ -73,109 +90,86 @@ class PodClaimsIndex:
         }
 
         pods = [pod for pod in cluster.snapshot.pods if pod.device_claims and not pod.is_finished]
-        self._pods_by_claim: dict[str, list[Pod]] = defaultdict(list)
-        """The active pods that refer to each claim by its name, rather than through a template."""
-        for pod in filter(is_active, pods):
-            for name in {reference.claim for reference in pod.device_claims if not reference.template}:
-                self._pods_by_claim[f"{pod.meta.namespace}/{name}"].append(pod)
-        self._is_permanent_cache: dict[str, bool] = {}  # by claim key; the answer must not depend on the asking pod
-
+        self._permanent_claims = _find_permanent_claims(cluster, self._claims, pods)
         self.by_pod = {pod.key: self.look_up(pod) for pod in pods}
-        self._pause_resource_by_pod: dict[PodKey, str] = {}
-        self.specs_by_pause_resource: dict[str, tuple[ResourceClaimSpec, ...]] = {}
-        """The claims that each pod's ``paused-DIGEST`` resource stands for, whether or not a NodePool has paused it."""
-        for key, claims in self.by_pod.items():
-            specs = claims.specs
-            resource = pause_resource_for(specs)
-            self._pause_resource_by_pod[key] = resource
-            self.specs_by_pause_resource[resource] = specs
-
-    def pods_waiting_for_devices(self, keys: Iterable[PodKey], node_name: NodeName) -> Iterator[tuple[PodKey, str]]:
-        """Yield those of the pods that need devices and are not on this node.
-
-        Each comes with the resource by which a NodePool pauses its launches for exactly that pod's claims.
-        """
-        for key in keys:
-            claims = self.by_pod.get(key)
-            if claims is not None and claims.to_allocate and claims.pod.node_name != node_name:
-                yield key, self._pause_resource_by_pod[key]
 
     def look_up(self, pod: Pod) -> PodClaims:
-        """Sort each entry of the pod's ``resourceClaims`` into one of the three cases in the module's docstring."""
+        """Return what all entries of the pod's ``resourceClaims`` mean together."""
         result = PodClaims(pod)
         for index, reference in enumerate(pod.device_claims):
-            if not reference.claim and not reference.template:
-                result.error = _NO_SOURCE_ERROR
-                continue
-
-            # Once Kubernetes has generated a claim from the template, the reference names both.
-            claim_key = f"{pod.meta.namespace}/{reference.claim}"
-            template_key = f"{pod.meta.namespace}/{reference.template}"
-            claim = self._claims.get(claim_key)
-            # Until Kubernetes has generated the claim, its template describes it.
-            source = claim or self._templates.get(template_key)
-            if source is None:
-                missing = (
-                    f"ResourceClaimTemplate {template_key}" if reference.template else f"ResourceClaim {claim_key}"
-                )
-                result.error = f"its {missing} does not exist; create it, or correct the pod's resourceClaims"
-                continue
-            # A generated claim may be deleted: the replacement pod gets a new one from the template.
-            if claim is not None and claim.meta.deleted_at is not None and not reference.template:
-                result.error = f"its ResourceClaim {claim_key} is being deleted"
-                continue
-
-            allocation = claim.allocation if claim is not None else None
-            if allocation is not None and self._must_follow_allocation(pod, claim_key, allocation):
-                result.node_terms = intersect_terms(result.node_terms, allocation.terms)
-                continue
-
-            if source.spec.admin_requests and not pod.is_daemonset_pod:
-                self._restrict_to_existing_nodes(result, source.spec)
-            key = claim_key if claim is not None else f"{pod.key}/{index}"
-            result.to_allocate[key] = source.spec
-            if allocation is None:
-                result.is_allocated = False
+            match self._classify(pod, index, reference):
+                case _Unusable(error):
+                    result.error = error
+                case _KeepsDevices(node_terms):
+                    result.node_terms = intersect_terms(result.node_terms, node_terms)
+                case _NeedsDevices(key, spec, is_allocated):
+                    result.to_allocate[key] = spec
+                    result.is_allocated &= is_allocated
+                    if spec.admin_requests and not pod.is_daemonset_pod:
+                        result = self._restricted_to_existing_nodes(result, spec)
         return result
 
-    def _restrict_to_existing_nodes(self, claims: PodClaims, spec: ResourceClaimSpec) -> None:
-        """Restrict a pod with ``adminAccess`` to the existing nodes that have its devices."""
-        claims.no_launch_reason = (
-            "it claims devices with adminAccess, which is for monitoring devices; Joinery launches no node for such "
-            "a pod"
-        )
+    def _classify(self, pod: Pod, index: int, reference: PodResourceClaim) -> _NeedsDevices | _KeepsDevices | _Unusable:
+        """Classify the pod's entry at ``index``. Once Kubernetes has generated its claim, it names that too."""
+        if not reference.claim and not reference.template:
+            return _Unusable(_NO_SOURCE_ERROR)
+
+        claim_key = f"{pod.meta.namespace}/{reference.claim}"
+        if claim := self._claims.get(claim_key):
+            # A generated claim may be deleted: the replacement pod gets a new one from the template.
+            if claim.meta.deleted_at is not None and not reference.template:
+                return _Unusable(f"its ResourceClaim {claim_key} is being deleted")
+            if claim.allocation is not None and self._must_follow_allocation(pod, claim_key, claim.allocation):
+                return _KeepsDevices(claim.allocation.terms)
+            return _NeedsDevices(claim_key, claim.spec, is_allocated=claim.allocation is not None)
+
+        template_key = f"{pod.meta.namespace}/{reference.template}"
+        if template := self._templates.get(template_key):
+            return _NeedsDevices(f"{pod.key}/{index}", template.spec, is_allocated=False)
+
+        missing = f"ResourceClaimTemplate {template_key}" if reference.template else f"ResourceClaim {claim_key}"
+        return _Unusable(f"its {missing} does not exist; create it, or correct the pod's resourceClaims")
+
+    def _restricted_to_existing_nodes(self, claims: PodClaims, spec: ResourceClaimSpec) -> PodClaims:
         node_names = self._devices.nodes_with_devices(spec.admin_requests)
-        if node_names:
-            on_those_nodes = (Requirement(names.HOSTNAME, "In", node_names),)
-            claims.node_terms = intersect_terms(claims.node_terms, (on_those_nodes,))
-        else:
-            claims.error = claims.no_launch_reason
+        if not node_names:
+            return replace(claims, no_launch_reason=_ADMIN_ACCESS_REASON, error=_ADMIN_ACCESS_REASON)
+        on_those_nodes = (Requirement(names.HOSTNAME, "In", node_names),)
+        node_terms = intersect_terms(claims.node_terms, (on_those_nodes,))
+        return replace(claims, no_launch_reason=_ADMIN_ACCESS_REASON, node_terms=node_terms)
 
     def _must_follow_allocation(self, pod: Pod, claim_key: str, allocation: DeviceAllocation) -> bool:
-        """Return whether the pod is tied to the nodes on which the claim's devices are already allocated.
-
-        False means that the claim will be released, and can get new devices on another node.
-        """
-        device_node = _only_node_of(allocation)
-        if claim_key not in self._is_permanent_cache:
-            self._is_permanent_cache[claim_key] = self._is_permanent(claim_key, allocation, device_node)
-        if self._is_permanent_cache[claim_key]:
+        """Return True if the pod is tied to the allocated devices, and False if the claim will be released."""
+        if claim_key in self._permanent_claims:
             return True
         if pod.node_name is not None:
             return False  # evicting the claim's pods releases it
-        is_usable_from_several_nodes = device_node is None
-        return is_usable_from_several_nodes or device_node in self.undisrupted_nodes
+        # A pending pod cannot be evicted. Its claim is released only if the devices go away with their node.
+        device_node = _only_node_of(allocation)
+        return device_node is None or device_node in self.undisrupted_nodes
 
-    def _is_permanent(self, claim_key: str, allocation: DeviceAllocation, device_node: str | None) -> bool:
-        """Return whether the claim would stay allocated even if a node of its pods were drained."""
-        if allocation.has_other_consumers:
-            return True
-        pods = self._pods_by_claim.get(claim_key, ())
-        if len(pods) <= 1:
-            return False
-        # A shared claim is released only with its last pod. A drain does not reach that pod if it may run on another
-        # node, if it belongs to a DaemonSet, or if a PodDisruptionBudget stops the drain halfway.
-        return device_node is None or any(pod.is_daemonset_pod or find_pdbs_of(self._cluster, pod) for pod in pods)
+
+def _find_permanent_claims(cluster: ClusterState, claims: Mapping[str, ResourceClaim], pods: Iterable[Pod]) -> set[str]:
+    """Return the keys of the claims that would stay allocated even if a node of their pods were drained."""
+    pods_by_claim: dict[str, list[Pod]] = defaultdict(list)
+    for pod in filter(is_active, pods):
+        for name in {reference.claim for reference in pod.device_claims if not reference.template}:
+            pods_by_claim[f"{pod.meta.namespace}/{name}"].append(pod)
+    return {
+        key
+        for key, claim in claims.items()
+        if claim.allocation is not None and _is_permanent(cluster, claim.allocation, pods_by_claim.get(key, ()))
+    }
+
+
+def _is_permanent(cluster: ClusterState, allocation: DeviceAllocation, pods: Sequence[Pod]) -> bool:
+    if allocation.has_other_consumers:
+        return True
+    if len(pods) <= 1:
+        return False
+    # A shared claim is released only with its last pod. A drain does not reach that pod if it may run on another
+    # node, if it belongs to a DaemonSet, or if a PodDisruptionBudget stops the drain halfway.
+    return _only_node_of(allocation) is None or any(pod.is_daemonset_pod or find_pdbs_of(cluster, pod) for pod in pods)
 
 
 def _only_node_of(allocation: DeviceAllocation) -> str | None:
