@@ -65,6 +65,13 @@ class AllocatableReport(NamedTuple):
     allocatable: Resources
 
 
+class WasteSample(NamedTuple):
+    """An amount in nano-dollars per hour, which applies until the next sample."""
+
+    since: datetime
+    per_hour: int
+
+
 class BlockedSavings(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """What a NodePool could save if nothing blocked the consolidation of its nodes, tracked over days.
 
@@ -75,8 +82,8 @@ class BlockedSavings(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """When this record was last updated."""
     since: datetime
     """When the period that is being averaged began."""
-    per_hour: int
-    """The average over the last days, in nano-dollars (10^-9 USD)."""
+    long_average: int = msgspec.field(name="per_hour")
+    """The hourly average over the last days, in nano-dollars (10^-9 USD)."""
     large_at: datetime
     """When the amount was last large."""
     nodes: tuple[str, ...] = ()
@@ -85,5 +92,5 @@ class BlockedSavings(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """Whether the amount has been large for long enough to warn the user."""
     is_from_jobs: bool = False
     """Whether Jobs use these nodes from time to time."""
-    last_day: tuple[tuple[datetime, int], ...] = ()
-    """(since when, nano-dollars per hour) for each value that the amount has had during the last day."""
+    last_day: tuple[WasteSample, ...] = ()
+    """Each value that the amount has had during the last day."""
