@@ -280,7 +280,7 @@ def _efa_adapters(type_name: str, count: int) -> Iterator[Device]:
     )
     # The topology can be predicted only for a known layout, and only if all adapters are attached.
     adapters_per_gpu = _EFA_ADAPTERS_PER_GPU.get(type_name, 0)
-    has_known_roots = count == adapters_per_gpu * _GPUS_OF_EFA_TYPES  # for other types, true only without adapters
+    has_known_roots = adapters_per_gpu > 0 and count == adapters_per_gpu * _GPUS_OF_EFA_TYPES
     has_neuron_groups = type_name == "trn2.48xlarge" and count == _FULL_NEURON_COUNT
 
     for index in range(count):

@@ -67,7 +67,9 @@ class ResourceClaimTranslator:
             # Most groups are a single pod. The first is the leader, which is bound only if all the others are.
             group = sorted((all_claims[index] for index in indexes), key=_unbound_pods_first)
             demand = self._register_group(group)
-            leader, *followers = _colocate([_with_node_terms(claims.pod, claims.node_terms) for claims in group])
+            leader, *followers = _colocate(
+                [_as_supported_with_terms(claims.pod, claims.node_terms) for claims in group]
+            )
             pods[leader.key] = _with_demand(leader, demand)
             for follower in followers:
                 pods[follower.key] = replace(follower, device_failure=demand.unschedulable_reason)
@@ -84,7 +86,7 @@ class ResourceClaimTranslator:
         """Return a rewritten copy of a pod template, such as a DaemonSet's, and what its claims alone need."""
         claims = self._pod_claims.look_up(pod)
         demand = self._register_group([claims])
-        return _with_demand(_with_node_terms(pod, claims.node_terms), demand), demand
+        return _with_demand(_as_supported_with_terms(pod, claims.node_terms), demand), demand
 
     def _shared_claims_of(self, claims: PodClaims) -> list[_SharedClaim]:
         """Return the claims that may tie the pod to others. Empty unless it is pending or could be rescheduled."""
@@ -150,7 +152,7 @@ def _connected_groups[Key](keys_per_item: Sequence[Collection[Key]]) -> Iterable
 def restrict_to_instance_types(pod: Pod, type_names: Iterable[str]) -> Pod:
     """Return the pod with a node affinity for these instance types."""
     on_those_types = (Requirement(names.INSTANCE_TYPE, "In", tuple(sorted(type_names))),)
-    return _with_node_terms(pod, (on_those_types,))
+    return _as_supported_with_terms(pod, (on_those_types,))
 
 
 def avoid_missing_devices(pod: Pod, missing_by_pool: Mapping[PoolName, Iterable[MissingDevices]]) -> Pod:
@@ -165,11 +167,11 @@ def avoid_missing_devices(pod: Pod, missing_by_pool: Mapping[PoolName, Iterable[
         if type_names:
             in_another_pool = (Requirement(names.NODEPOOL, "NotIn", (pool_name,)),)
             on_another_type = (Requirement(names.INSTANCE_TYPE, "NotIn", tuple(sorted(type_names))),)
-            pod = _with_node_terms(pod, (in_another_pool, on_another_type))  # a node must match either term
+            pod = _as_supported_with_terms(pod, (in_another_pool, on_another_type))  # a node must match either term
     return pod
 
 
-def _with_node_terms(pod: Pod, terms: NodeSelectorTerms) -> Pod:
+def _as_supported_with_terms(pod: Pod, terms: NodeSelectorTerms) -> Pod:
     """Return the pod with these node selector terms added, and with its claims no longer marked as unsupported.
 
     A pod with claims gets no node while it has that mark, so every translation must call this, even without terms.
