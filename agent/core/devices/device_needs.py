@@ -1,4 +1,6 @@
-"""Checks whether a node has the DRA devices that a resource name stands for. The name is one of these:
+"""Checks whether a node has the DRA devices that a resource name stands for.
+
+The name is one of these:
 
 * ``devices.joinery.sh/gpu.nvidia.com``: any device of that driver.
 * ``nvidia.com/gpu``: an extended resource, from a device plugin or from the devices of a DeviceClass.

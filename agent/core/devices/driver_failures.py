@@ -86,8 +86,8 @@ def _find_overdue(registered: RegisteredNode, needs: DeviceNeeds, now: datetime)
         # A DeviceTaintRule for all new nodes stops launches by itself. A pause would outlast the rule.
         if not _is_ruled_out_by_taints(need, expected, needs) and not needs.is_met_on(need, node):
             message = (
-                f"its node {node.name} had no device of {need.driver or need.resource} in its "
-                f"ResourceSlices after {format_duration(READY_TIMEOUT.total_seconds())}; make sure that the DRA "
+                f"its node {node.name} had no device of {need.resource.removeprefix(DEVICE_RESOURCE_PREFIX)} "
+                f"in its ResourceSlices after {format_duration(READY_TIMEOUT.total_seconds())}; make sure that the DRA "
                 "driver runs and works there"
             )
             yield DriverFailure(claim, need, deadline, message)
