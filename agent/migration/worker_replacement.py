@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from agent import wire
 from agent.core.decide import decide
-from agent.core.draining.eviction_order import wait_timeout
+from agent.core.draining.drain_state import wait_timeout
 from agent.core.draining.failing_replacement_pods import stalled_move_warnings
 from agent.core.draining.fixed_workers import DRAIN_ANNOTATIONS, is_drained_fixed_worker
 from agent.core.draining.hand_overs.release_endings import end_releases

@@ -15,8 +15,9 @@ state (``find_partial_drain``), so that the node's ``Drain`` leaves them out. ``
 from typing import Final, NamedTuple
 
 from agent.core.disruption_blockers.unmovable_pods import pinned_host
+from agent.core.draining.drain_state import Drain
 from agent.core.draining.drain_steps import DrainPlanner
-from agent.core.draining.eviction_order import Drain, must_stop_before_termination
+from agent.core.draining.evictions.awaited_pods import must_stop_before_termination
 from agent.core.draining.load_balancers import exclusion
 from agent.core.draining.load_balancers.targets import is_excluded
 from agent.core.draining.single_replica_overlap import why_eviction_is_unsafe

@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 from datetime import datetime
 
 from agent.core.disruption_blockers.candidates import STUCK_NODE_TIMEOUT
-from agent.core.draining.eviction_order import deletion_requested_at
+from agent.core.draining.evictions.removal import deletion_requested_at
 from agent.core.draining.workloads.awaited_replacements import terminating_without_replacement
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.input_and_result import SchedulingResult

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from agent.core.disruption.warnings.blocker_endings import LONG_WEEKEND
-from agent.core.draining.eviction_order import wait_timeout
+from agent.core.draining.drain_state import wait_timeout
 from agent.core.draining.failing_replacement_pods import stalled_move_warnings
 from agent.core.provisioning.nodepool_fit import may_run_in
 from agent.core.scheduling.pod_classification import is_active

@@ -6,7 +6,8 @@ Each cycle decides a drain's next step anew from the snapshot. A rule that wants
 Start with the subpackage ``termination``, which takes a deleted NodeClaim from the taint to the instance's termination.
 ``fixed_workers`` does the same for a node that Joinery did not launch. Both call ``drain_steps``, which combines:
 
-* ``eviction_order``, ``next_evictions``: the basic types, which pods must be evicted, and in which order.
+* ``drain_state``, ``current_drains``: the basic types, and the drains of this cycle.
+* ``eviction_order``, ``next_evictions``, the subpackage ``evictions``: which pods are evicted, and in which order.
 * ``pod_destinations``, ``pods_without_destination``, ``deleted_pools``: whether another node can take a pod.
 * ``memory_aware_pacing``, ``pdbs_of_dying_pods``, the subpackage ``turns``: how many pods may be evicted at once.
 * ``single_replica_*``, ``hand_over_obstacles``, the subpackage ``hand_overs``: workloads with one pod.

@@ -14,7 +14,8 @@ lines, unless it tolerates all NoSchedule taints.
 
 from datetime import datetime, timedelta
 
-from agent.core.draining.eviction_order import EVICTED_WITHIN, Drain, shutdown_time
+from agent.core.draining.drain_state import Drain
+from agent.core.draining.evictions.removal import EVICTION_DURATION, shutdown_time
 from agent.core.draining.workloads.replica_roles import is_single_database
 from agent.core.draining.workloads.service_endpoints import services_of
 from agent.core.state.cluster import ClusterState
@@ -46,7 +47,7 @@ def forced_eviction_time(cluster: ClusterState, drain: Drain, pod: Pod) -> datet
             spare_time = max(drain_duration - lead_time, timedelta())
             database_time = min(database_time, spare_time / 2)
         lead_time += database_time
-    return deadline - lead_time - EVICTED_WITHIN
+    return deadline - lead_time - EVICTION_DURATION
 
 
 def is_out_of_time(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
@@ -73,7 +74,7 @@ def has_time_to_save_data(cluster: ClusterState, drain: Drain) -> bool:
 def _time_to_stop(cluster: ClusterState, pod: Pod, drain_duration: timedelta, is_reclaimed: bool) -> timedelta:
     """Return how much of the drain's time is reserved for the pod's shutdown."""
     grace_period = timedelta(seconds=pod.termination_grace_seconds or 0)
-    if grace_period <= drain_duration + EVICTED_WITHIN:
+    if grace_period <= drain_duration + EVICTION_DURATION:
         return shutdown_time(pod)  # the usual case: its grace period fits into the drain
     if is_reclaimed and not services_of(cluster, pod):
         return shutdown_time(pod)  # a spot notice is too short to share, so a background worker gets all of it

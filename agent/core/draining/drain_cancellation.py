@@ -1,15 +1,15 @@
 """Finds optional drains that are stuck, so that their nodes return to service instead of staying cordoned.
 
 ``returning_nodes`` asks this for each deleted NodeClaim, and does the canceling. "The timeout" is
-``eviction_order.wait_timeout``: how long a drain waits before it warns (the setting handOverSeconds).
+``drain_state.wait_timeout``: how long a drain waits before it warns (the setting handOverSeconds).
 """
 
 from agent.core.draining import (
-    eviction_order,
     single_replica_advice,
 )
-from agent.core.draining.drain_steps import drain_of, only_replica_blocker
-from agent.core.draining.eviction_order import Drain
+from agent.core.draining.current_drains import drain_of
+from agent.core.draining.drain_state import Drain, lasts_until_pool_opens, wait_timeout
+from agent.core.draining.evictions.pod_blockers import only_replica_blocker
 from agent.core.draining.workloads import (
     awaited_replacements,
     workload_recovery,
@@ -37,7 +37,7 @@ def why_cancel_drain(cluster: ClusterState, claim: NodeClaim) -> str:
     if disruption.policy.urgency > Urgency.DRIFT:
         return ""  # more urgent drains, as for expiry, repair or a deletion, are never canceled
     waited = cluster.snapshot.now - disruption.drain_started_at
-    timeout = eviction_order.wait_timeout(cluster)
+    timeout = wait_timeout(cluster)
     # Start at half of the timeout, so that the drain can be canceled before it becomes a warning.
     if waited < timeout / 2:
         return ""
@@ -61,11 +61,7 @@ def _why_stuck_until_pool_opens(cluster: ClusterState, drain: Drain) -> str:
     """Return a message if the NodePool is closed, a PDB blocks the drain, and nothing changes any more; else ""."""
     disruption = drain.disruption
     is_due_for_maintenance = disruption.policy.ec2_deadline is not None
-    if (
-        disruption.skips_graceful_drain
-        or is_due_for_maintenance
-        or not eviction_order.lasts_until_pool_opens(cluster, drain)
-    ):
+    if disruption.skips_graceful_drain or is_due_for_maintenance or not lasts_until_pool_opens(cluster, drain):
         return ""
     violation = find_violated_pdb(cluster, drain.pods_to_move)
     if violation is None:
@@ -73,7 +69,7 @@ def _why_stuck_until_pool_opens(cluster: ClusterState, drain: Drain) -> str:
     if not all(map(is_active, drain.pods_to_move)):
         return ""  # a pod is terminating, so the drain is still making progress
 
-    timeout = eviction_order.wait_timeout(cluster)
+    timeout = wait_timeout(cluster)
     workloads = (workload_replicas.replicas_of(cluster, pod.owner_uid) for pod in drain.pods_to_move)
     last_change_at = max(workload_recovery.last_change(workload, drain.began_at) for workload in workloads)
     cancel_at = last_change_at + timeout / 2

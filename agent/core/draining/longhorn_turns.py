@@ -12,8 +12,8 @@ stored: the turn follows from the time.
 from datetime import timedelta
 from typing import Final
 
+from agent.core.draining.drain_state import Drain
 from agent.core.draining.drain_steps import DrainPlanner
-from agent.core.draining.eviction_order import Drain
 from agent.core.draining.load_balancers import exclusion
 from agent.core.draining.workloads.longhorn_replicas import may_have_last_replica
 from agent.core.state.cluster import ClusterState

@@ -14,7 +14,8 @@ from typing import Final
 
 from agent.core.draining import full_node_taints
 from agent.core.draining.deadlines import is_out_of_time
-from agent.core.draining.eviction_order import Drain, DrainBlocker, deletion_requested_at, wait_timeout
+from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
+from agent.core.draining.evictions.removal import deletion_requested_at
 from agent.core.draining.pod_destinations import PodPlacements
 from agent.core.memory_usage.full_nodes import free_bytes
 from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction

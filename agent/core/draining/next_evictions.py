@@ -13,7 +13,9 @@ from datetime import timedelta
 from agent.core.draining import eviction_order
 from agent.core.draining.databases_at_closing import is_database
 from agent.core.draining.deadlines import is_out_of_time
-from agent.core.draining.eviction_order import Drain
+from agent.core.draining.drain_state import Drain
+from agent.core.draining.evictions.removal import is_evictable
+from agent.core.draining.evictions.returning_pods import arrived_during_drain
 from agent.core.draining.load_balancers import late_requests
 from agent.core.draining.workloads import replica_roles, tied_pods, workload_replicas
 from agent.core.lifecycle.volume_drivers import is_ebs_controller
@@ -84,13 +86,13 @@ def _would_block_database_forever(cluster: ClusterState, drain: Drain, client: P
     """Return whether the client might never move while the database waits for it."""
     if client.affinity or tied_pods.why_tied_together(cluster, client):
         return True  # its replacement may only be able to start where the database has moved
-    return eviction_order.arrived_during_drain(drain.disruption, client) or is_pod_protected(cluster, client)
+    return arrived_during_drain(drain.disruption, client) or is_pod_protected(cluster, client)
 
 
 def most_constrained_first(cluster: ClusterState, drain: Drain, unblocked_pods: Sequence[Pod]) -> list[Pod]:
     """Return the pods to evict now. A pod that fits on many nodes waits, so as not to take another's only node."""
     now = cluster.snapshot.now
-    pods = [pod for pod in unblocked_pods if eviction_order.is_evictable(drain, pod, now)]
+    pods = [pod for pod in unblocked_pods if is_evictable(drain, pod, now)]
     if drain.disruption.skips_graceful_drain or now - drain.began_at >= MOST_CONSTRAINED_FIRST_FOR:
         return pods
     competing = [

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from agent.core.draining.eviction_order import Drain, DrainBlocker
+from agent.core.draining.drain_state import Drain, DrainBlocker
 from agent.core.draining.load_balancers import late_requests
 from agent.core.scheduling.eviction_rules import find_pdbs_of, find_violated_pdb, pods_counted_by_pdbs
 from agent.core.scheduling.pod_classification import is_active
@@ -80,7 +80,7 @@ def _exceeded_pdb(
 ) -> PodDisruptionBudget | None:
     """Return a PDB that has dying pods, and cannot spare one node's serving pods in addition; or None.
 
-    PDBs without dying pods are left to ``eviction_order``, because their status is accurate.
+    PDBs without dying pods are left to ``awaited_pods``, because their status is accurate.
     """
     affected_pods: list[Pod] = []
     for pdb_key, pods in serving_by_pdb.items():

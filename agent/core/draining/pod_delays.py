@@ -15,14 +15,9 @@ from agent.core.draining.delay_warnings import (
     format_time,
     is_reportable_delay,
 )
-from agent.core.draining.eviction_order import (
-    Drain,
-    DrainBlocker,
-    arrived_during_drain,
-    deletion_requested_at,
-    tolerates_drain_taint,
-    wait_timeout,
-)
+from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
+from agent.core.draining.evictions.removal import deletion_requested_at
+from agent.core.draining.evictions.returning_pods import arrived_during_drain, tolerates_drain_taint
 from agent.core.draining.single_replica_overlap import why_eviction_is_unsafe
 from agent.core.draining.workloads import longhorn_replicas
 from agent.core.draining.workloads.downtime_causes import belongs_to_operator
@@ -86,7 +81,7 @@ def _eviction_blockers(cluster: ClusterState, drain: Drain, pods_to_evict: Seque
 def _spared_pod_blocker(cluster: ClusterState, pod: Pod) -> DrainBlocker:
     """Return the blocker for a pod that runs until EC2 terminates its instance, to protect its data.
 
-    ``DrainPlanner.by_node`` spares two kinds of pods. A third kind would need its own cause here.
+    ``drains_by_node`` spares two kinds of pods. A third kind would need its own cause here.
     """
     if why_eviction_is_unsafe(cluster, pod):
         cause = "an eviction would let the old and the new pod write to the same volume at once"

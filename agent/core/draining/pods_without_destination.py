@@ -15,7 +15,7 @@ Below, a pod is "stranded" if the plan has no node for it, and waiting will not 
 from collections.abc import Collection, Sequence
 
 from agent.core.draining.deadlines import has_time_to_save_data
-from agent.core.draining.eviction_order import Drain
+from agent.core.draining.drain_state import Drain
 from agent.core.draining.workloads.service_endpoints import takes_requests_at
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.eviction_rules import find_violated_pdb, pods_counted_by_pdbs

@@ -11,7 +11,7 @@ volume, such as NFS or EFS, both pods would write at once. So Joinery asks the u
 from datetime import timedelta
 from typing import Final
 
-from agent.core.draining.eviction_order import Drain
+from agent.core.draining.drain_state import Drain
 from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.scheduling.do_not_disrupt import is_annotated_safe_to_evict
 from agent.core.scheduling.pod_classification import is_active

@@ -27,6 +27,6 @@ def suspend_drain_step(claim: NodeClaim, reason: Reason, condition_reason: str) 
     if is_drain_suspended(claim):
         return ReconcileResult(cordon_request=request_uncordon(reason))
     # The condition must come first. Without it, the node still counts as cordoned, and pods that arrive would be
-    # mistaken for pods whose template names the node (``eviction_order.is_pinned_to_node``).
+    # mistaken for pods whose template names the node (``returning_pods.arrived_despite_cordon``).
     condition = Condition("Drained", "False", condition_reason, condition_reason)
     return ReconcileResult(actions=(SetCondition(reason, object_ref(claim.meta), condition),))

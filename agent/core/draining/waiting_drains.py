@@ -11,8 +11,9 @@ time, no other node of the pool could be disrupted. Repairs of broken nodes have
 
 from enum import Enum, auto
 
-from agent.core.draining.drain_steps import drain_of, only_replica_blocker
-from agent.core.draining.eviction_order import Drain
+from agent.core.draining.current_drains import drain_of
+from agent.core.draining.drain_state import Drain
+from agent.core.draining.evictions.pod_blockers import only_replica_blocker
 from agent.core.draining.failing_replacement_pods import rollback_blocker
 from agent.core.draining.load_balancers import late_requests
 from agent.core.draining.next_evictions import is_pod_protected

@@ -18,7 +18,8 @@ from agent.core.disruption_blockers.recently_moved_pods import movable_again_at
 from agent.core.disruption_blockers.switchovers import failed_switchover_of
 from agent.core.disruption_blockers.unmovable_pods import first_bare_pod
 from agent.core.draining.delay_warnings import describe_unfinished_work, endless_work_advice
-from agent.core.draining.eviction_order import STUCK_AFTER, must_stop_before_termination
+from agent.core.draining.evictions.awaited_pods import must_stop_before_termination
+from agent.core.draining.evictions.removal import STUCK_AFTER
 from agent.core.draining.hand_overs import separation_waits
 from agent.core.draining.workloads.downtime_causes import DowntimeCause, find_pdb_cause
 from agent.core.scheduling.do_not_disrupt import find_pod_protection

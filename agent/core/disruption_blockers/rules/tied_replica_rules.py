@@ -17,7 +17,7 @@ from collections.abc import Iterable
 
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate, pods_needing_new_node
-from agent.core.draining.eviction_order import tolerates_drain_taint
+from agent.core.draining.evictions.returning_pods import tolerates_drain_taint
 from agent.core.draining.workloads.downtime_causes import DowntimeCause
 from agent.core.draining.workloads.replica_roles import is_serving_replica
 from agent.core.draining.workloads.tied_pods import why_tied_together

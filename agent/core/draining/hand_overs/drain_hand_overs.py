@@ -15,7 +15,7 @@ from datetime import datetime
 
 import msgspec
 
-from agent.core.draining.eviction_order import Drain, DrainBlocker, wait_timeout
+from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.hand_over_obstacles import first_obstacle
 from agent.core.draining.hand_overs.release_actions import HAND_OVER, delete_released_pod, reattach, release
 from agent.core.draining.hand_overs.released_pods import (

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
-from agent.core.draining.eviction_order import wait_timeout
+from agent.core.draining.drain_state import wait_timeout
 from agent.core.draining.hand_overs.released_pods import (
     ReplicaSetWantsPods,
     first_serves_at,

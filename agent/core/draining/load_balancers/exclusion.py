@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agent.core.draining.eviction_order import Drain, DrainBlocker, wait_timeout
+from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.load_balancers.new_targets import takeover_expected_at
 from agent.core.draining.load_balancers.spare_replicas import may_stop_serving
 from agent.core.draining.load_balancers.targets import (

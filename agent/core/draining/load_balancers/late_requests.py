@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from datetime import datetime, timedelta
 from typing import Final
 
-from agent.core.draining.eviction_order import Drain, DrainBlocker
+from agent.core.draining.drain_state import Drain, DrainBlocker
 from agent.core.draining.load_balancers.exclusion import exclusion_blocker
 from agent.core.draining.load_balancers.new_targets import first_target_expected_at
 from agent.core.draining.load_balancers.targets import (

@@ -14,7 +14,7 @@ stage 2, so the two never wait for each other. Only a target group that the user
 
 from datetime import datetime
 
-from agent.core.draining.eviction_order import Drain, DrainBlocker, wait_timeout
+from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.load_balancers.exclusion import exclusion_wait
 from agent.core.draining.load_balancers.spare_replicas import can_wait_for_turn, has_replica_ahead, may_stop_serving
 from agent.core.draining.load_balancers.targets import (

@@ -7,7 +7,7 @@ The load balancers in front of node ports cannot be asked, so a timer stands in 
 from collections.abc import Iterator
 from datetime import datetime
 
-from agent.core.draining.eviction_order import Drain
+from agent.core.draining.drain_state import Drain
 from agent.core.draining.load_balancers.targets import (
     draining_nodes,
     joined_groups,

@@ -9,7 +9,7 @@ serving, and can be spared. B's does not count on A's, and can be spared only wh
 
 from typing import NamedTuple
 
-from agent.core.draining.eviction_order import Drain, wait_timeout
+from agent.core.draining.drain_state import Drain, wait_timeout
 from agent.core.draining.hand_overs import drain_hand_overs, released_pods
 from agent.core.draining.load_balancers.targets import draining_nodes, nodes_out_of_service
 from agent.core.draining.turns.queue_order import queue_position

@@ -15,7 +15,7 @@ from collections.abc import Collection
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
-from agent.core.draining.eviction_order import Drain
+from agent.core.draining.drain_state import Drain
 from agent.core.draining.workloads.service_endpoints import has_node_ports
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import NodeDisruption

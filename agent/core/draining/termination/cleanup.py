@@ -7,7 +7,9 @@ kubernetes.io/docs/concepts/cluster-administration/node-shutdown.
 
 from collections.abc import Iterable
 
-from agent.core.draining import delay_warnings, eviction_order
+from agent.core.draining import delay_warnings
+from agent.core.draining.evictions.awaited_pods import pods_to_wait_for
+from agent.core.draining.evictions.returning_pods import arrived_during_drain, tolerates_drain_taint
 from agent.core.draining.termination.conditions import deletion_reason, set_condition, set_volumes_detached
 from agent.core.draining.workloads.volume_attachments import (
     pending_detachments,
@@ -82,7 +84,7 @@ def _out_of_service_step(cluster: ClusterState, claim: NodeClaim, node: Node) ->
     """
     now = cluster.snapshot.now
     pods = cluster.pods_by_node.get(node.name, ())
-    tolerant_pods = [pod for pod in pods if eviction_order.tolerates_drain_taint(pod, OUT_OF_SERVICE)]
+    tolerant_pods = [pod for pod in pods if tolerates_drain_taint(pod, OUT_OF_SERVICE)]
     has_pods_to_delete = any(is_active(pod) and pod not in tolerant_pods for pod in pods)
     attachments = pending_detachments(cluster, node, tolerant_pods)
     if (has_pods_to_delete or attachments) and not node.has_taint(OUT_OF_SERVICE.key):
@@ -118,7 +120,7 @@ def _delete_tolerant_pods(
     disruption = cluster.disruption_of(claim)
     deletions: list[Action] = []
     for pod in tolerant_pods:
-        if is_active(pod) and not pod.is_tied_to_node and not eviction_order.arrived_during_drain(disruption, pod):
+        if is_active(pod) and not pod.is_tied_to_node and not arrived_during_drain(disruption, pod):
             deletions.append(DeletePod(reason, object_ref(pod.meta), node.name, claim.name))
     return deletions
 
@@ -129,7 +131,7 @@ def _shutdown_conditions(cluster: ClusterState, claim: NodeClaim, node: Node | N
     The conditions are written this late so that they cannot delay the termination.
     """
     actions: list[Action] = []
-    if node is None or not eviction_order.pods_to_wait_for(cluster, node, (), cluster.disruption_of(claim)):
+    if node is None or not pods_to_wait_for(cluster, node, (), cluster.disruption_of(claim)):
         actions += set_condition(claim, "Drained", "True")
     attachments = pending_detachments(cluster, node, unfinished_pods_on(cluster, node)) if node is not None else ()
     actions += set_volumes_detached(claim, attachments, cluster.snapshot.now)

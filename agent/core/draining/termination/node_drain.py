@@ -8,9 +8,10 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
-from agent.core.draining import delay_warnings, deleted_pools, eviction_order, longhorn_turns
-from agent.core.draining.drain_steps import DrainPlanner, not_ready_pause_step
-from agent.core.draining.eviction_order import Drain, DrainBlocker
+from agent.core.draining import delay_warnings, deleted_pools, longhorn_turns
+from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
+from agent.core.draining.drain_steps import DrainPlanner
+from agent.core.draining.evictions.not_ready_pause import not_ready_pause_step
 from agent.core.draining.load_balancers import exclusion
 from agent.core.draining.load_balancers.targets import is_excluded
 from agent.core.draining.next_evictions import due_pods
@@ -112,11 +113,7 @@ def _suspension_step(cluster: ClusterState, claim: NodeClaim, drain: Drain) -> R
     now = cluster.snapshot.now
     node = drain.node
     stuck_pod = _pod_stuck_at_cap(cluster, drain)
-    if (
-        stuck_pod is None
-        or now < drain.began_at + eviction_order.wait_timeout(cluster)
-        or is_cordoned_by_other(node, claim)
-    ):
+    if stuck_pod is None or now < drain.began_at + wait_timeout(cluster) or is_cordoned_by_other(node, claim):
         return None
 
     resume_at = None

@@ -16,6 +16,7 @@ from agent.core.lifecycle import orphaned_instances
 from agent.core.lifecycle.nodeclaim_launch import stored_launch_request_of
 from agent.core.lifecycle.nodeclaims import MISSED_LISTINGS_UNTIL_GONE, lost_tags_notice
 from agent.core.lifecycle.reconcile_results import ReconcileResult
+from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.cluster import ClusterState
 from agent.core.state.data_records import recorded_data
 from agent.core.state.disruption_policies import POOL_DELETED
@@ -34,7 +35,7 @@ def next_step(cluster: ClusterState, claim: NodeClaim, drains: DrainPlanner | No
     """
     if cluster.snapshot.instances is None or names.TERMINATION_FINALIZER not in claim.meta.finalizers:
         return ReconcileResult()  # EC2 cannot be read, or Joinery is done with the NodeClaim
-    drains = drains or DrainPlanner(cluster)
+    drains = drains or DrainPlanner(cluster, SchedulingResult())
     instance = cluster.instance_of_claim(claim)
     node = _worker_node(cluster, claim)
 

@@ -10,7 +10,7 @@ A *move* is the period in which Joinery evicts a controller's pods and waits for
 from collections.abc import Sequence
 from datetime import datetime
 
-from agent.core.draining.eviction_order import DrainBlocker
+from agent.core.draining.drain_state import DrainBlocker
 from agent.core.draining.turns.queue_order import EvictionCandidate, is_being_evicted
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.state.cluster import ClusterState

@@ -7,7 +7,7 @@ are on. The sort keys below are compared field by field, and False sorts before 
 from math import inf
 from typing import NamedTuple
 
-from agent.core.draining.eviction_order import Drain
+from agent.core.draining.drain_state import Drain
 from agent.core.draining.workloads.service_endpoints import (
     is_cut_off_from_load_balancers,
     is_reached_via_own_node,

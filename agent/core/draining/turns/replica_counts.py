@@ -14,7 +14,7 @@ from datetime import datetime, timedelta
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from agent.core.draining.eviction_order import Drain, wait_timeout
+from agent.core.draining.drain_state import Drain, wait_timeout
 from agent.core.draining.turns.queue_order import EvictionCandidate, is_being_evicted
 from agent.core.draining.workloads.service_endpoints import (
     is_cut_off_from_load_balancers,

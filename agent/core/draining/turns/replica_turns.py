@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from agent.core.draining.eviction_order import DrainBlocker
+from agent.core.draining.drain_state import DrainBlocker
 from agent.core.draining.turns.fixed_worker_turns import fixed_worker_blockers
 from agent.core.draining.turns.queue_order import EvictionCandidate, turn_priority
 from agent.core.draining.turns.replica_counts import ReplicaCount, count_replicas

@@ -4,7 +4,7 @@ A pod is *stranded* if it has no target node, and waiting will not bring one. ``
 a drain evicts such pods all the same (``Drain.will_leave_pending``).
 """
 
-from agent.core.draining.eviction_order import Drain, DrainBlocker, wait_timeout
+from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.pods_without_destination import stranded_pods
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.scheduling.eviction_rules import find_pdbs_of, find_violated_pdb

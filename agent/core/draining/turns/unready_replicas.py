@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.draining.eviction_order import Drain, DrainBlocker, wait_timeout
+from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.turns.target_nodes import target_node_blocker
 from agent.core.draining.workloads.replica_roles import is_only_replica_wanted, is_serving_replica
 from agent.core.draining.workloads.workload_replicas import replicas_of

@@ -7,7 +7,7 @@ and consolidation must not take it. Evicting a controller's pods is called a *mo
 from collections.abc import Iterator
 from datetime import datetime
 
-from agent.core.draining.eviction_order import wait_timeout
+from agent.core.draining.drain_state import wait_timeout
 from agent.core.draining.workloads.moves import operator_timeout_at
 from agent.core.draining.workloads.workload_recovery import last_change
 from agent.core.draining.workloads.workload_replicas import replicas_of

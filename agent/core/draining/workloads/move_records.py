@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from datetime import datetime
 from typing import Final
 
-from agent.core.draining.eviction_order import deletion_requested_at
+from agent.core.draining.evictions.removal import deletion_requested_at
 from agent.core.draining.workloads.moves import is_move_complete
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity, standbys_beside_primary

@@ -1,0 +1,64 @@
+"""Builds the state of each node's drain from the snapshot."""
+
+from msgspec.structs import replace
+
+from agent.core.draining import (
+    deleted_pools,
+    single_replica_overlap,
+)
+from agent.core.draining.database_standbys import databases_at_risk
+from agent.core.draining.drain_state import Drain
+from agent.core.draining.evictions import awaited_pods
+from agent.core.draining.pod_destinations import PodPlacements
+from agent.core.draining.pods_without_destination import nodes_leaving_pods_pending
+from agent.core.scheduling.input_and_result import SchedulingResult
+from agent.core.scheduling.pod_classification import (
+    is_active,
+)
+from agent.core.state.cluster import ClusterState
+from agent.model import names
+from agent.model.kubernetes import NodeClaim
+from agent.model.names import NodeName
+
+
+def drains_by_node(cluster: ClusterState, placements: PodPlacements) -> dict[NodeName, Drain]:
+    """Return the drain of each node that has one. A node that still waits for its replacement has none."""
+    database_uids = databases_at_risk(cluster)
+    drains: dict[NodeName, Drain] = {}
+    for disruption, node in cluster.disruptions():
+        if disruption.drain_started_at is None:
+            continue
+        finishing_pods = awaited_pods.unfinished_work(cluster, disruption, node)
+        pods = awaited_pods.pods_to_wait_for(cluster, node, finishing_pods, disruption)
+        if disruption.claim is not None and names.FAILED_STATUS_CHECK in disruption.claim.meta.annotations:
+            # The instance has failed EC2's status checks, so its kubelet will never confirm that a pod has stopped.
+            pods = [pod for pod in pods if pod.meta.deleted_at is None]
+        databases = [pod for pod in pods if pod.owner_uid in database_uids and is_active(pod)]
+        drain = Drain(
+            disruption,
+            node,
+            disruption.drain_started_at,
+            pods,
+            finishing_pods,
+            spared_pods=databases,
+            placements=placements,
+        )
+        drain = replace(drain, spared_pods=[*databases, *single_replica_overlap.pods_left_to_ec2(cluster, drain)])
+        drains[node.name] = deleted_pools.with_grace_period(cluster, drain)
+
+    # Which nodes may leave pods Pending depends on the deadlines of all drains.
+    for node_name in nodes_leaving_pods_pending(cluster, list(drains.values())):
+        drains[node_name] = replace(drains[node_name], evicts_stranded_pods=True)
+    return drains
+
+
+def drain_of(cluster: ClusterState, claim: NodeClaim) -> Drain | None:
+    """Return the drain of a deleted NodeClaim's node, or None. It has no placements, since no plan is made yet."""
+    node = cluster.node_of(claim)
+    if node is None or claim.meta.deleted_at is None:
+        return None
+    return cluster.once(_drains_before_planning).get(node.name)
+
+
+def _drains_before_planning(cluster: ClusterState) -> dict[NodeName, Drain]:
+    return drains_by_node(cluster, PodPlacements.of(cluster, SchedulingResult()))

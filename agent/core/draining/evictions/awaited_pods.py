@@ -1,0 +1,153 @@
+"""Decides which pods must be gone from a node before its instance is terminated.
+
+A *returning* pod is one whose eviction is useless, because its replacement would come back to the node. It stops with
+the instance if its PodDisruptionBudgets (PDBs) allow that. ``disruption`` says why the node is removed, if it is.
+"""
+
+from collections.abc import Collection, Sequence
+from datetime import datetime
+from enum import Enum, auto
+
+from agent.core.draining.evictions.removal import EVICTION_DURATION, STUCK_AFTER, shutdown_time
+from agent.core.draining.evictions.returning_pods import (
+    arrived_despite_cordon,
+    arrived_during_drain,
+    tolerates_drain_taint,
+)
+from agent.core.draining.workloads import longhorn_replicas
+from agent.core.scheduling.eviction_rules import (
+    find_pdbs_of,
+    pdb_allows_evicting,
+    pdbs_blocking_eviction,
+    pods_counted_by_pdbs,
+    pods_selected_by_pdb,
+)
+from agent.core.scheduling.pod_classification import is_active
+from agent.core.scheduling.unrepeatable_work import arrived_after_finishing_taint, must_finish
+from agent.core.state.cluster import ClusterState
+from agent.core.state.node_disruptions import NodeDisruption
+from agent.model.kubernetes import Node, Pod, PodDisruptionBudget
+
+
+class _Kind(Enum):
+    DAEMONSET = auto()
+    LAST_LONGHORN_REPLICA = auto()
+    MOUNT = auto()  # a storage driver's mount pod, which may still be writing data
+    PINNED = auto()  # its template names the node, so it can run nowhere else
+    RETURNING = auto()
+    RETURNING_PAST_DEADLINE = auto()
+    ORDINARY = auto()
+
+
+def must_stop_before_termination(pod: Pod, now: datetime) -> bool:
+    """Return whether the pod must be gone from its node before the instance is terminated.
+
+    The drain does not wait for mirror pods, DaemonSet pods that tolerate the disruption taint, finished pods that no
+    longer need their kubelet, or pods that are stuck terminating.
+    """
+    if pod.is_mirror or (pod.is_daemonset_pod and tolerates_drain_taint(pod)):
+        return False
+    # The kubelet reports an evicted pod as finished, and only then deletes it with a grace period of zero. If the
+    # instance were terminated in between, the pod would remain until garbage collection, and block a StatefulSet.
+    if pod.is_finished and not pod.meta.deletion_grace_seconds:
+        return False
+    deleted_at = pod.meta.deleted_at
+    return deleted_at is None or now < deleted_at + STUCK_AFTER
+
+
+def unfinished_work(cluster: ClusterState, disruption: NodeDisruption, node: Node) -> list[Pod]:
+    """Return the pods that may finish their work on the node, instead of being evicted."""
+    if disruption.skips_graceful_drain:
+        return []  # the node is dead, so nothing can finish there
+    work = [pod for pod in cluster.pods_to_drain(node.name) if must_finish(cluster.snapshot, pod)]
+    if disruption.is_consolidation_without_deadline:
+        return work  # consolidation never interrupts work
+    if disruption.is_reclaimed and disruption.deadline is not None:
+        # EC2 takes the instance within minutes. Evict a pod while it still gets its whole grace period, in which it can
+        # save its progress, rather than hope that it finishes.
+        time_left = disruption.deadline - cluster.snapshot.now
+        work = [pod for pod in work if shutdown_time(pod) + EVICTION_DURATION < time_left]
+    # Jobs that ignore the node's taints could follow one another, and block the drain forever.
+    return [
+        pod for pod in work if not (arrived_after_finishing_taint(pod, node) or arrived_during_drain(disruption, pod))
+    ]
+
+
+def pods_to_wait_for(
+    cluster: ClusterState, node: Node, finishing_pods: Collection[Pod], disruption: NodeDisruption | None
+) -> list[Pod]:
+    """Return the pods that must be gone from the node before its instance may be terminated.
+
+    ``finishing_pods``, such as those of Jobs, are waited for even if they could stop with the instance.
+    """
+    pods = [pod for pod in cluster.pods_to_drain(node.name) if must_stop_before_termination(pod, cluster.snapshot.now)]
+    returning_pods = [pod for pod in pods if _would_return(disruption, pod)]
+    return [pod for pod in pods if pod in finishing_pods or _is_awaited(cluster, disruption, pod, returning_pods)]
+
+
+def _would_return(disruption: NodeDisruption | None, pod: Pod) -> bool:
+    if not is_active(pod) or pod.is_daemonset_pod:
+        return False
+    return pod.belongs_to_node or arrived_during_drain(disruption, pod)
+
+
+def _is_awaited(
+    cluster: ClusterState, disruption: NodeDisruption | None, pod: Pod, returning_pods: Sequence[Pod]
+) -> bool:
+    """Return whether the drain waits for the pod. If not, the pod is not evicted, and stops with its instance."""
+    match _kind_of(cluster, disruption, pod):
+        case _Kind.ORDINARY | _Kind.LAST_LONGHORN_REPLICA:
+            return True
+        case _Kind.DAEMONSET:
+            if disruption is not None and disruption.claim is None:
+                return False  # Joinery did not launch the node and will not terminate it, so it needs its DaemonSets
+            # Do not wait for a PDB: it may block forever, as Kubernetes cannot compute a share of a DaemonSet's size.
+            return pod.meta.deleted_at is not None or not pdbs_blocking_eviction(cluster, pod)
+        case _Kind.MOUNT | _Kind.PINNED:
+            is_node_dead = disruption is not None and disruption.skips_graceful_drain
+            return not is_node_dead
+        case _Kind.RETURNING:
+            return not _pdbs_allow_stopping_all(cluster, pod, returning_pods)
+        case _Kind.RETURNING_PAST_DEADLINE:
+            return False
+
+
+def _kind_of(cluster: ClusterState, disruption: NodeDisruption | None, pod: Pod) -> _Kind:
+    """Return the first kind that fits the pod."""
+    if pod.is_daemonset_pod:
+        return _Kind.DAEMONSET
+    if longhorn_replicas.serves_last_replica(cluster, pod):
+        return _Kind.LAST_LONGHORN_REPLICA
+    if pod.serves_mounts:
+        return _Kind.MOUNT
+    would_return = _would_return(disruption, pod)
+    # A pod that an operator runs for the node may guard data with its PDB, which therefore always applies.
+    if disruption is not None and not pod.belongs_to_node:
+        if would_return and disruption.deadline is not None and cluster.snapshot.now >= disruption.deadline:
+            return _Kind.RETURNING_PAST_DEADLINE
+        if arrived_despite_cordon(disruption, pod):
+            return _Kind.PINNED
+    return _Kind.RETURNING if would_return else _Kind.ORDINARY
+
+
+def _pdbs_allow_stopping_all(cluster: ClusterState, pod: Pod, stopping_pods: Sequence[Pod]) -> bool:
+    """Return whether the pod's PDBs allow it and the other ``stopping_pods`` to stop at the same time.
+
+    These pods stop without an eviction, so the API server never checks their PDBs.
+    """
+    if pdbs_blocking_eviction(cluster, pod):
+        return False
+    stopping_by_pdb = pods_counted_by_pdbs(cluster, stopping_pods)
+    for pdb in find_pdbs_of(cluster, pod):
+        # The PDB's status may lag behind its pods, and still count a replica that has just stopped.
+        if pod.ready and pdb.is_met and not _has_ready_pod_elsewhere(cluster, pdb, pod.node_name):
+            return False
+        if not pdb_allows_evicting(pdb, stopping_by_pdb.get(pdb.key, ())):
+            return False
+    return True
+
+
+def _has_ready_pod_elsewhere(cluster: ClusterState, pdb: PodDisruptionBudget, node_name: str | None) -> bool:
+    """Return whether a pod of the PDB is ready on a node other than the named one."""
+    pods = pods_selected_by_pdb(cluster, pdb.key)
+    return any(pod.ready and is_active(pod) and pod.node_name not in {node_name, None} for pod in pods)
