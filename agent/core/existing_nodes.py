@@ -20,9 +20,9 @@ from agent.core.disruption.deleted_nodeclaims import unblock_pool_deletions
 from agent.core.disruption.oversized_job_nodes import shrink_times
 from agent.core.disruption_blockers.recently_moved_pods import recent_moves
 from agent.core.draining import (
-    deleted_pools,
     target_group_membership,
 )
+from agent.core.draining.deleted_pools.stuck_nodes import deleted_pool_warnings
 from agent.core.draining.drain_steps import DrainPlanner
 from agent.core.draining.hand_overs import release_endings
 from agent.core.draining.rollbacks import rollback_notices, rollback_steps
@@ -248,7 +248,7 @@ def add_drains(
         record(node, result)
 
     with barrier.guard("deleted NodePools"):
-        pool_warnings = tuple(deleted_pools.notices(cluster, drains.by_node.values()))
+        pool_warnings = tuple(deleted_pool_warnings(cluster, drains.by_node.values()))
         results.append(ReconcileResult(notices=pool_warnings))
 
     actions: list[Action] = []

@@ -3,10 +3,10 @@
 from msgspec.structs import replace
 
 from agent.core.draining import (
-    deleted_pools,
     single_replica_overlap,
 )
 from agent.core.draining.database_standbys import databases_at_risk
+from agent.core.draining.deleted_pools.waiting_pods import with_grace_period
 from agent.core.draining.drain_state import Drain
 from agent.core.draining.evictions import awaited_pods
 from agent.core.draining.pod_destinations import PodPlacements
@@ -44,7 +44,7 @@ def drains_by_node(cluster: ClusterState, placements: PodPlacements) -> dict[Nod
             placements=placements,
         )
         drain = replace(drain, spared_pods=[*databases, *single_replica_overlap.pods_left_to_ec2(cluster, drain)])
-        drains[node.name] = deleted_pools.with_grace_period(cluster, drain)
+        drains[node.name] = with_grace_period(cluster, drain)
 
     # Which nodes may leave pods Pending depends on the deadlines of all drains.
     for node_name in nodes_leaving_pods_pending(cluster, list(drains.values())):

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from agent.core.disruption.deleted_nodeclaims import find_blocked_deletions
 from agent.core.disruption.separation.reporting import separated_pods
-from agent.core.draining.deleted_pools import nodes_that_cannot_drain
+from agent.core.draining.deleted_pools.stuck_nodes import nodes_that_cannot_drain
 from agent.core.scheduling.offerings import is_offering_allowed
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.scheduling.requirements import Requirements

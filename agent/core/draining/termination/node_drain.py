@@ -8,7 +8,8 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
-from agent.core.draining import delay_warnings, deleted_pools, longhorn_turns
+from agent.core.draining import delay_warnings, longhorn_turns
+from agent.core.draining.deleted_pools.paused_drains import waiting_step
 from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.drain_steps import DrainPlanner
 from agent.core.draining.evictions.not_ready_pause import not_ready_pause_step
@@ -64,7 +65,7 @@ def _pause_step(cluster: ClusterState, claim: NodeClaim, drain: Drain) -> Reconc
     """Return a step if the drain has to pause or be suspended, or None if it goes on."""
     step = not_ready_pause_step(cluster, drain)
     if step is None and drain.disruption.waits_after_pool_deletion:
-        step = deleted_pools.waiting_step(cluster, claim, drain, due_pods(cluster, drain))
+        step = waiting_step(cluster, claim, drain, due_pods(cluster, drain))
     return step or _suspension_step(cluster, claim, drain)
 
 

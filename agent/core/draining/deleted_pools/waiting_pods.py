@@ -1,0 +1,107 @@
+"""Decides which pods of a deleted NodePool's node wait for another node, and when terminationGracePeriod applies."""
+
+from datetime import timedelta
+
+from msgspec.structs import replace
+
+from agent.core.draining.drain_state import Drain, DrainBlocker
+from agent.core.scheduling.displaced_pods import needs_replacement_capacity
+from agent.core.scheduling.do_not_disrupt import is_annotated_safe_to_evict
+from agent.core.scheduling.node_fit import node_allows_pod
+from agent.core.scheduling.pod_classification import is_active, is_expendable
+from agent.core.state.cluster import ClusterState
+from agent.core.state.node_disruptions import NodeDisruption
+from agent.model.kubernetes import Node, Pod
+
+
+def eviction_blockers(cluster: ClusterState, drain: Drain) -> list[DrainBlocker]:
+    """Return the result of ``eviction_blocker`` for each of the node's pods that has to wait."""
+    if not drain.disruption.waits_after_pool_deletion:
+        return []
+    blockers = (eviction_blocker(cluster, drain, pod) for pod in drain.pods_to_move)
+    return [blocker for blocker in blockers if blocker is not None]
+
+
+def eviction_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:
+    """Return why the pod must not be evicted from a node of a deleted NodePool, or None if it may be."""
+    if drain.evicts_stranded_pods:
+        return None  # ``pods_without_destination`` has decided to leave pods Pending
+    return _destination_blocker(cluster, drain, pod)
+
+
+def _destination_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:
+    if not waits_for_capacity(drain.disruption) or not must_keep_running(cluster, pod):
+        return None
+    if is_bare_pod(pod):
+        return DrainBlocker(f"pod {pod.key} has no controller to recreate it elsewhere")
+
+    placements = drain.placements
+    if pod.key in placements.ready_targets:
+        return None
+    if not needs_replacement_capacity(cluster, pod):
+        return None  # no node is planned for it, as when it finishes here or may not be evicted
+    message = f"pod {pod.key} has no other node to run on"
+    cause = (
+        placements.unschedulable.get(pod.key)
+        or placements.volume_problems.get(pod.key)
+        or placements.launch_errors.get(pod.key)
+    )
+    return DrainBlocker(f"{message} ({cause})" if cause else message)
+
+
+def waits_for_capacity(disruption: NodeDisruption) -> bool:
+    """Return whether the node's NodePool is deleted, and waiting gains something because the node is not dead."""
+    return disruption.waits_after_pool_deletion and not disruption.skips_graceful_drain
+
+
+def must_keep_running(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether evicting the pod is only safe if it can run somewhere else."""
+    if not is_active(pod) or pod.is_tied_to_node:
+        return False
+    # The pod was released from its ReplicaSet, which has already created a replacement (``hand_overs``).
+    if pod.released_from:
+        return False
+    return not is_expendable(cluster.snapshot, pod)
+
+
+def is_bare_pod(pod: Pod) -> bool:
+    """Return whether the pod is long-running, has no controller to recreate it, and is not marked safe to evict."""
+    return not pod.owner_kind and pod.restart_policy == "Always" and not is_annotated_safe_to_evict(pod.meta)
+
+
+def with_grace_period(cluster: ClusterState, drain: Drain) -> Drain:
+    """Return the drain with terminationGracePeriod applied, if its NodePool is deleted and all its pods can move.
+
+    The period counts from the cordon, not from the deletion, because the node may have waited for days in between.
+    While any pod has nowhere to go, the drain is returned unchanged, so the period cannot end the wait.
+    """
+    disruption = drain.disruption
+    if disruption.claim is None or not disruption.waits_after_pool_deletion:
+        return drain
+    grace_seconds = disruption.claim.termination_grace_seconds
+    if grace_seconds is None or disruption.cordoned_at is None:
+        return drain
+    if any(_destination_blocker(cluster, drain, pod) for pod in drain.pods_to_move):
+        return drain
+
+    # The plan finds no node for a pod that may not be evicted, such as one with do-not-disrupt. For such a pod it is
+    # enough that the labels and taints of some other pool allow it.
+    sample_nodes = cluster.once(_one_node_of_each_pool)
+    for pod in (*drain.pods_to_move, *drain.finishing_pods):
+        is_unplanned = is_active(pod) and pod.key not in drain.placements.ready_targets
+        if is_unplanned and not any(node_allows_pod(cluster, pod, node) for node in sample_nodes):
+            return drain
+
+    deadline = disruption.cordoned_at + timedelta(seconds=grace_seconds)
+    if disruption.deadline is not None:
+        deadline = min(deadline, disruption.deadline)
+    return replace(drain, disruption=replace(disruption, deadline=deadline))
+
+
+def _one_node_of_each_pool(cluster: ClusterState) -> list[Node]:
+    """Return one initialized node, which is not being removed, from each NodePool that has one."""
+    node_by_pool = {}
+    for claim in cluster.snapshot.claims:
+        if claim.is_true("Initialized") and not claim.is_being_removed and (node := cluster.node_of(claim)) is not None:
+            node_by_pool[claim.pool] = node
+    return list(node_by_pool.values())
