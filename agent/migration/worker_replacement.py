@@ -303,6 +303,6 @@ def _require_labeled_node(cluster: ClusterState, name: str, node: Node | None) -
 
 def _halt_if_replacement_pod_stalls(cluster: ClusterState, now: datetime) -> None:
     """Raise ``DrainHalted`` if the replacement of an evicted pod is overdue."""
-    for due_at, notice in stalled_move_warnings(cluster, with_pending=True):
+    for due_at, notice in stalled_move_warnings(cluster, include_pods_without_node=True):
         if due_at <= now:
             raise DrainHalted(f"{notice.reason.message}. Do not terminate the instances")

@@ -10,7 +10,7 @@ from agent.core.draining import delay_warnings
 from agent.core.draining.deadlines import has_time_to_save_data
 from agent.core.draining.disk_retention import disk_retention_action
 from agent.core.draining.drain_state import Drain, DrainBlocker
-from agent.core.draining.failing_replacement_pods import rollback_blocker
+from agent.core.draining.rollbacks.termination_delay import rollback_blocker
 from agent.core.draining.termination.conditions import deletion_reason, set_condition, set_volumes_detached
 from agent.core.draining.workloads.volume_attachments import (
     pending_detachments,
