@@ -1,8 +1,14 @@
 """Finds optional drains that are stuck, so that their nodes return to service instead of staying cordoned.
 
+* A PodDisruptionBudget (PDB) blocks the drain, as when a new pod has taken the free capacity, and the NodePool is
+  *closed*: it is in a scheduled shutdown, during which it launches no nodes.
+* A consolidation has waited a whole timeout for a Service's only pod, as after an autoscaler removed the other.
+
 ``returning_nodes`` asks this for each deleted NodeClaim, and does the canceling. "The timeout" is
 ``drain_state.wait_timeout``: how long a drain waits before it warns (the setting handOverSeconds).
 """
+
+from datetime import datetime
 
 from agent.core.draining import (
     single_replica_advice,
@@ -21,38 +27,39 @@ from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import Urgency
 from agent.model.kubernetes import NodeClaim
 
+_EARLIEST_SHARE_OF_TIMEOUT = 0.5
+"""No drain is canceled sooner. It is less than the whole, so that a drain can be canceled before it warns."""
+_UNCHANGED_SHARE_OF_TIMEOUT = 0.5
+"""How long the workloads must not have changed for their drain to count as stuck."""
 _SLOW_START_SHARE_OF_TIMEOUT = 0.9
 """The share of the drain's timeout that a slowly starting pod gets, so the drain is canceled just before it warns."""
 
 
 def why_cancel_drain(cluster: ClusterState, claim: NodeClaim) -> str:
-    """Return why the NodeClaim's drain should be canceled, or "" if it should continue.
-
-    There are two cases. A consolidation has long waited for a Service's only pod, as after an autoscaler removed the
-    other. Or a PDB would block the drain until a closed NodePool opens, as when a new pod has taken the free capacity.
-    """
+    """Return why the NodeClaim's drain should be canceled, or "" if it should continue."""
     disruption = cluster.disruption_of(claim)
     if disruption is None or disruption.drain_started_at is None:
         return ""
     if disruption.policy.urgency > Urgency.DRIFT:
         return ""  # more urgent drains, as for expiry, repair or a deletion, are never canceled
     waited = cluster.snapshot.now - disruption.drain_started_at
-    timeout = wait_timeout(cluster)
-    # Start at half of the timeout, so that the drain can be canceled before it becomes a warning.
-    if waited < timeout / 2:
+    if waited < wait_timeout(cluster) * _EARLIEST_SHARE_OF_TIMEOUT:
         return ""
     drain = drain_of(cluster, claim)
     if drain is None:
         return ""
+    message = _why_stuck_until_pool_opens(cluster, drain)
+    if not message and disruption.is_consolidation_without_deadline and waited >= wait_timeout(cluster):
+        return _why_stuck_on_only_replica(cluster, drain)
+    return message
 
-    if message := _why_stuck_until_pool_opens(cluster, drain):
-        return message
 
-    if not disruption.is_consolidation_without_deadline or waited < timeout:
-        return ""
+def _why_stuck_on_only_replica(cluster: ClusterState, drain: Drain) -> str:
+    """Return a message if the drain waits for a Service's only pod, and no second one is on its way; else ""."""
     for pod in drain.pods_to_move:
-        expects_another_replica = workload_replicas.replicas_of(cluster, pod.owner_uid).lacks_replacement
-        if not expects_another_replica and only_replica_blocker(cluster, drain, pod):
+        if workload_replicas.replicas_of(cluster, pod.owner_uid).lacks_replacement:
+            continue  # the replacement of an evicted pod is still to become ready, and will be the second replica
+        if only_replica_blocker(cluster, drain, pod):
             return single_replica_advice.describe_only_replica(cluster, pod)
     return ""
 
@@ -68,15 +75,23 @@ def _why_stuck_until_pool_opens(cluster: ClusterState, drain: Drain) -> str:
         return ""
     if not all(map(is_active, drain.pods_to_move)):
         return ""  # a pod is terminating, so the drain is still making progress
-
-    timeout = wait_timeout(cluster)
-    workloads = (workload_replicas.replicas_of(cluster, pod.owner_uid) for pod in drain.pods_to_move)
-    last_change_at = max(workload_recovery.last_change(workload, drain.began_at) for workload in workloads)
-    cancel_at = last_change_at + timeout / 2
-    if cluster.once(awaited_replacements.find_unready_replacement):
-        # A replacement pod that starts slowly may yet satisfy the PDB.
-        cancel_at = max(cancel_at, drain.began_at + timeout * _SLOW_START_SHARE_OF_TIMEOUT)
-    if cluster.snapshot.now < cancel_at:
+    if cluster.snapshot.now < _give_up_time(cluster, drain):
         return ""
     pdb, _ = violation
     return f"PodDisruptionBudget {pdb.key} blocks evictions until the NodePool's shutdown ends"
+
+
+def _give_up_time(cluster: ClusterState, drain: Drain) -> datetime:
+    """Return when to stop waiting for a PDB.
+
+    With a timeout of 10 minutes, that is 5 minutes after the last change of the node's workloads. While a replacement
+    pod is starting, it is no sooner than 9 minutes into the drain.
+    """
+    timeout = wait_timeout(cluster)
+    workloads = (workload_replicas.replicas_of(cluster, pod.owner_uid) for pod in drain.pods_to_move)
+    last_change_at = max(workload_recovery.last_change(workload, drain.began_at) for workload in workloads)
+    stuck_at = last_change_at + timeout * _UNCHANGED_SHARE_OF_TIMEOUT
+    # A replacement pod that starts slowly may yet satisfy the PDB. That of any workload in the cluster counts.
+    if cluster.once(awaited_replacements.find_unready_replacement):
+        return max(stuck_at, drain.began_at + timeout * _SLOW_START_SHARE_OF_TIMEOUT)
+    return stuck_at
