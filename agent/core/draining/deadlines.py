@@ -75,9 +75,9 @@ def _time_to_stop(cluster: ClusterState, pod: Pod, drain_duration: timedelta, is
     """Return how much of the drain's time is reserved for the pod's shutdown."""
     grace_period = timedelta(seconds=pod.termination_grace_seconds or 0)
     if grace_period <= drain_duration + EVICTION_DURATION:
-        return shutdown_time(pod)  # the usual case: its grace period fits into the drain
+        return shutdown_time(pod)  # the usual case: its grace period is at most seconds longer than the drain
     if is_reclaimed and not services_of(cluster, pod):
-        return shutdown_time(pod)  # a spot notice is too short to share, so a background worker gets all of it
+        return shutdown_time(pod)  # a spot notice is too short to share, so a pod without a Service gets all of it
     # Many charts set a grace period of minutes or days, and stop within seconds. Reserve only half of the drain, so
     # that their replicas are still evicted one by one in the other half.
     return drain_duration / 2
