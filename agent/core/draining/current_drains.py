@@ -2,9 +2,7 @@
 
 from msgspec.structs import replace
 
-from agent.core.draining import (
-    single_replica_overlap,
-)
+from agent.core.draining import single_replica_overlap
 from agent.core.draining.database_standbys import databases_at_risk
 from agent.core.draining.deleted_pools.waiting_pods import with_grace_period
 from agent.core.draining.drain_state import Drain
@@ -12,9 +10,7 @@ from agent.core.draining.evictions import awaited_pods
 from agent.core.draining.pod_destinations import PodPlacements
 from agent.core.draining.pods_without_destination import nodes_leaving_pods_pending
 from agent.core.scheduling.input_and_result import SchedulingResult
-from agent.core.scheduling.pod_classification import (
-    is_active,
-)
+from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import NodeClaim

@@ -10,17 +10,11 @@
 
 from datetime import datetime
 
-from agent.core.draining import (
-    single_replica_advice,
-)
+from agent.core.draining import single_replica_advice
 from agent.core.draining.current_drains import drain_of
 from agent.core.draining.drain_state import Drain, lasts_until_pool_opens, wait_timeout
 from agent.core.draining.evictions.pod_blockers import only_replica_blocker
-from agent.core.draining.workloads import (
-    awaited_replacements,
-    workload_recovery,
-    workload_replicas,
-)
+from agent.core.draining.workloads import awaited_replacements, workload_recovery, workload_replicas
 from agent.core.scheduling.eviction_rules import find_violated_pdb
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState

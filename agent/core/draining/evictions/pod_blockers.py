@@ -7,19 +7,11 @@ A node's disruption has three flags that switch such rules off:
 * ``may_leave_pods_pending``: the user has ordered the removal.
 """
 
-from agent.core.draining import (
-    single_replica_advice,
-    single_replica_blockers,
-)
+from agent.core.draining import single_replica_advice, single_replica_blockers
 from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.rollbacks.rollback_state import current_rollbacks
-from agent.core.draining.workloads import (
-    awaited_replacements,
-    replica_roles,
-)
-from agent.core.scheduling.pod_classification import (
-    is_active,
-)
+from agent.core.draining.workloads import awaited_replacements, replica_roles
+from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod
 

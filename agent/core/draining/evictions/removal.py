@@ -14,9 +14,7 @@ from agent.core.draining.evictions.returning_pods import (
     arrived_during_drain,
     earliest_eviction,
 )
-from agent.core.scheduling.eviction_rules import (
-    protected_until,
-)
+from agent.core.scheduling.eviction_rules import protected_until
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import object_ref
 from agent.core.state.node_disruptions import NodeDisruption

@@ -59,7 +59,7 @@ def earliest_eviction(disruption: NodeDisruption, pod: Pod) -> datetime | None:
         # A pod that came back 20 minutes into the drain is evicted at 40, and its replacement at 80.
         return created_at + max(EVICTED_AGAIN_AFTER, created_at - drain_began_at)
     # Evict late enough that a replacement which comes back is recognized by its creation time: after the drain's start
-    # for ``arrived_during_drain``, and more than ``CORDON_SEEN_WITHIN`` after the cordon for ``arrived_despite_cordon``.
+    # for ``arrived_during_drain``, and more than ``CORDON_SEEN_WITHIN`` past the cordon for ``arrived_despite_cordon``.
     if tolerates_drain_taint(pod):
         return drain_began_at + TIMESTAMP_PRECISION
     if created_at >= drain_began_at and disruption.cordoned_at is not None:
