@@ -18,8 +18,8 @@ from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption_blockers.blocker import POOL_LEVEL_KINDS, BlockerKind
 from agent.core.disruption_blockers.candidates import Candidate, idle_since
 from agent.core.disruption_blockers.unused_local_volumes import find_unused_pvcs
-from agent.core.draining.delay_warnings import may_never_finish
 from agent.core.scheduling.node_fit import free_capacity_of
+from agent.core.scheduling.unrepeatable_work import may_never_finish
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import policy_of
 from agent.model.kubernetes import Pod

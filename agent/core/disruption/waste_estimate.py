@@ -17,12 +17,12 @@ from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.node_blockers import find_blockers
 from agent.core.disruption_blockers.rules.target_node_rules import keeps_replicas_apart
 from agent.core.disruption_blockers.unmovable_pods import pinned_host
-from agent.core.draining.delay_warnings import may_never_finish
 from agent.core.draining.hand_over_obstacles import can_run_twice
 from agent.core.draining.single_replica_blockers import is_only_replica
 from agent.core.provisioning.types_by_price import affinity_allows_type, types_by_price
 from agent.core.scheduling.node_affinity import node_affinity
 from agent.core.scheduling.node_fit import free_capacity_of, labels_as_requirements
+from agent.core.scheduling.unrepeatable_work import may_never_finish
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, Pod

@@ -11,9 +11,8 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 from typing import Final
 
-from agent.core.draining.delay_warnings import may_never_finish
 from agent.core.draining.drain_state import Drain, DrainBlocker
-from agent.core.scheduling.unrepeatable_work import must_finish
+from agent.core.scheduling.unrepeatable_work import may_never_finish, must_finish
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import launches_resume_at
 from agent.core.state.disruption_policies import CLOSED

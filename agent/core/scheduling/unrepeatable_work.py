@@ -8,7 +8,8 @@ So that the wait can end, it excludes pods that are stuck before their start, an
 """
 
 import re
-from datetime import timedelta
+from collections.abc import Sequence
+from datetime import datetime, timedelta
 from typing import Final
 
 from agent.core.scheduling.do_not_disrupt import is_annotated_safe_to_evict
@@ -20,6 +21,7 @@ from agent.model.times import parse_time
 
 POD_START_TIMEOUT: Final = timedelta(hours=1)
 """A pod whose containers have not started this long after its kubelet accepted it is stuck, and has no work to lose."""
+_MAY_NEVER_FINISH_AFTER: Final = timedelta(days=2)
 _LONG_RUN: Final = timedelta(minutes=10)
 """Work of this length is worth more than what a consolidation would save by restarting it."""
 _IMPLICIT_POD_GROUP: Final = re.compile(r"podgroup-[0-9a-f-]{36}")
@@ -29,6 +31,11 @@ _IMPLICIT_POD_GROUP: Final = re.compile(r"podgroup-[0-9a-f-]{36}")
 def must_finish(snapshot: Snapshot, pod: Pod) -> bool:
     """Return whether evicting the pod would lose its work for good."""
     return pod.restart_policy != "Always" and _eviction_would_lose_work(snapshot, pod) and not _is_stuck(snapshot, pod)
+
+
+def may_never_finish(work: Sequence[Pod], now: datetime) -> bool:
+    """Return whether one of the pods has run for so long that it is not expected to finish."""
+    return any(now - (pod.started_at or now) >= _MAY_NEVER_FINISH_AFTER for pod in work)
 
 
 def never_started(snapshot: Snapshot, pod: Pod) -> bool:

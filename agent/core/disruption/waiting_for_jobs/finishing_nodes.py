@@ -20,8 +20,8 @@ from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.node_blockers import find_blockers
 from agent.core.disruption_blockers.override_deadlines import blocker_override_deadline
 from agent.core.disruption_blockers.switchovers import should_try_switchover
-from agent.core.draining.delay_warnings import may_never_finish
 from agent.core.scheduling.node_fit import pod_fits_node
+from agent.core.scheduling.unrepeatable_work import may_never_finish
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import policy_of
 from agent.model.kubernetes import NodePool, Pod

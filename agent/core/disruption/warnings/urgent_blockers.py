@@ -11,7 +11,8 @@ from agent.core.disruption.warnings.blocker_endings import KINDS_NEEDING_USER, L
 from agent.core.disruption.warnings.fixes import describe_with_fix
 from agent.core.disruption_blockers.blocker import PDB_KINDS, BlockerKind
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG, may_never_finish
+from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG
+from agent.core.scheduling.unrepeatable_work import may_never_finish
 from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import launches_resume_at
