@@ -17,7 +17,7 @@ from agent.core.provisioning.node_or_zone_choice import PodPlacer
 from agent.core.provisioning.topology_domains.finder import DomainFinder
 from agent.core.scheduling.existing_nodes import ExistingNode
 from agent.core.scheduling.hostname_constraints import EMPTY_HOST, HostState
-from agent.core.scheduling.topology import TableEntry, add_to_counts
+from agent.core.scheduling.topology.tables import TableEntry, add_to_counts
 from agent.model.names import PodKey
 from agent.model.resources import Resources
 

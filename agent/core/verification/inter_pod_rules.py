@@ -6,7 +6,7 @@ selects are in each domain. For example, a spread of ``app=web`` over zones has 
 ``RuleBuilder`` creates the tables empty, and ``TableIndex`` finds those that select a pod. ``inter_pod_constraints``
 counts the pods in them, and checks the rules.
 
-This repeats ``scheduling/topology.py`` on purpose: a check that shared that code would share its bugs.
+This repeats ``scheduling/topology/`` on purpose: a check that shared that code would share its bugs.
 """
 
 from collections.abc import Hashable, Iterable, Iterator, Mapping

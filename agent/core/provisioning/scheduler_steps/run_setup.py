@@ -22,7 +22,7 @@ from agent.core.scheduling.daemonsets import build_daemonset_pods
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.existing_nodes import ExistingNode, existing_nodes
 from agent.core.scheduling.input_and_result import SchedulingInput
-from agent.core.scheduling.topology import Topology
+from agent.core.scheduling.topology.tables import Topology
 from agent.model.kubernetes import Pod
 
 

@@ -19,7 +19,7 @@ from agent.core.scheduling.preference_relaxation import PreferenceLevels
 from agent.core.scheduling.requirements import normalize_label_key
 from agent.core.scheduling.selectors import SelectorRegistry, known_namespaces
 from agent.core.scheduling.taints import PREFER_NO_SCHEDULE
-from agent.core.scheduling.topology import TopologyPod
+from agent.core.scheduling.topology.tables import TopologyPod
 from agent.model import names
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey

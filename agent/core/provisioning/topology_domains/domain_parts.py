@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask
 from agent.core.scheduling.requirements import ABSENT, Requirements, exactly
-from agent.core.scheduling.topology import NodeDomains
+from agent.core.scheduling.topology.rules import NodeDomains
 from agent.model.resources import Resources
 
 _REFERENCE_POD: Final = Resources(cpu_milli=1000, memory_bytes=4 << 30, pods=1)

@@ -30,7 +30,7 @@ from agent.core.scheduling.hostname_constraints import HostRule
 from agent.core.scheduling.preference_relaxation import PreferenceLevel
 from agent.core.scheduling.requirements import Requirements
 from agent.core.scheduling.taints import first_untolerated_taint
-from agent.core.scheduling.topology import NodeDomains
+from agent.core.scheduling.topology.rules import NodeDomains
 from agent.model.kubernetes import Taint, Toleration
 
 

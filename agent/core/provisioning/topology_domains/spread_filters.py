@@ -16,7 +16,7 @@ from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, un
 from agent.core.provisioning.topology_domains.finder import DomainOfferings
 from agent.core.provisioning.topology_domains.offering_filters import mask_of_tolerated_pools
 from agent.core.scheduling.requirements import Requirements
-from agent.core.scheduling.topology import NodeFilter
+from agent.core.scheduling.topology.spread_counts import NodeFilter
 from agent.model import names
 
 

@@ -21,7 +21,9 @@ from agent.core.provisioning.topology_domains.finder import DomainFinder
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.preference_relaxation import PreferenceLevel
 from agent.core.scheduling.selectors import SelectorRegistry
-from agent.core.scheduling.topology import DomainCounts, NodeDomains, SpreadRule, Topology, TopologyRules
+from agent.core.scheduling.topology.rules import NodeDomains, SpreadRule, TopologyRules
+from agent.core.scheduling.topology.spread_counts import DomainCounts
+from agent.core.scheduling.topology.tables import Topology
 from agent.model import names
 
 _MAX_LISTED_RULES: Final = 3
@@ -109,7 +111,7 @@ class _BrokenRules(msgspec.Struct, frozen=True):
             for key in term.keys:
                 if key == names.HOSTNAME or term.selector in waived_selectors:
                     continue
-                pod_counts = self.topology.pod_counts[key, term.selector]
+                pod_counts = self.topology.pods_selected_by(key, term.selector).domains
                 domains = self._reachable_domains(key)
                 empty_domains = {domain for domain in domains if not pod_counts.get(domain)}
                 selector_text = self.selectors.describe(term.selector)
@@ -123,7 +125,9 @@ class _BrokenRules(msgspec.Struct, frozen=True):
         for term in self.group.required_level.anti_affinity:
             if term.key == names.HOSTNAME:
                 continue
-            if domains := self._occupied_domains(term.key, self.topology.pod_counts[term.key, term.selector]):
+            if domains := self._occupied_domains(
+                term.key, self.topology.pods_selected_by(term.key, term.selector).domains
+            ):
                 selector_text = self.selectors.describe(term.selector)
                 yield (
                     f"its podAntiAffinity forbids the same {term.key} as a pod with {selector_text}, and there is such "
@@ -131,8 +135,8 @@ class _BrokenRules(msgspec.Struct, frozen=True):
                 )
 
     def _anti_affinities_of_others(self) -> Iterator[str]:
-        for key, pod_counts in self.topology.pods_repelling(self.group.rules):
-            if domains := self._occupied_domains(key, pod_counts):
+        for key, selector in self.topology.terms_selecting(self.group.rules):
+            if domains := self._occupied_domains(key, self.topology.pods_repelling(key, selector).domains):
                 yield (
                     f"the podAntiAffinity of other pods (topologyKey {key}) keeps this pod out of "
                     f"{_join_domains(domains)}"
