@@ -19,7 +19,7 @@ import msgspec
 from agent import wire
 from agent.aws.errors import AwsError, Denied, translate_errors
 from agent.aws.session import AwsSession
-from agent.core.state.local_data_sources import find_local_data
+from agent.core.state.local_data.finder import find_local_data
 from agent.join.existing_workers import MAX_FILTER_VALUES, ExistingWorker, read_unmanaged_nodes, to_existing_worker
 from agent.kube import api_paths
 from agent.kube.api import KubeApi

@@ -9,6 +9,7 @@ A record is one of these strings. They are stored, so do not change their format
     volume:NAME                        a retained PersistentVolume that has lost its PVC
     copies:DRIVER                      replicas that this CSI driver may keep on the node
     forgotten                          whatever is on an adopted instance
+    unreadable                         stands for an annotation that could not be parsed
 """
 
 from datetime import datetime
@@ -66,6 +67,15 @@ def recorded_data(claim: NodeClaim) -> dict[str, datetime | None]:
 def directory_record(owner: DataOwner, directory: str) -> str:
     """Return the record for a workload's hostPath directory."""
     return f"{RecordKind.DIRECTORY}:{owner.namespace}/{owner.kind}/{owner.name}:{directory}"
+
+
+def pvc_record(pvc_key: str) -> str:
+    """Return the record for the hostPath PersistentVolume of the PVC with this ``namespace/name``."""
+    return f"{RecordKind.PVC}:{pvc_key}"
+
+
+def retained_volume_record(volume_name: str) -> str:
+    return f"{RecordKind.RETAINED_VOLUME}:{volume_name}"
 
 
 def parse_record(text: str) -> Record:

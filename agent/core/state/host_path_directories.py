@@ -3,7 +3,7 @@
 It does not if it is only a cache, or if the user has marked it as *disposable* (safe to lose). A directory that a pod
 only reads counts on a *fixed worker*, a node that Joinery did not launch, because new nodes may lack its files.
 
-``local_data_sources`` asks this about each pod. ``Pod.host_folder`` is the directory that the pod writes to, or
+``local_data`` asks this about each pod. ``Pod.host_folder`` is the directory that the pod writes to, or
 "" if it has none but system directories. ``marks`` looks up the annotation joinery.sh/disposable.
 """
 

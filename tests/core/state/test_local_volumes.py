@@ -3,7 +3,7 @@
 import pytest
 
 from agent.core.state.disposable_annotations import DisposableAnnotations
-from agent.core.state.local_data_sources import find_local_data
+from agent.core.state.local_data.finder import find_local_data
 from agent.model import names
 from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import PersistentVolume, PersistentVolumeClaim
