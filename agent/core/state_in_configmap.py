@@ -26,6 +26,7 @@ from agent.core.lifecycle.short_lived_capacity import with_early_ends
 from agent.core.lifecycle.unexpected_daemonsets import with_unexpected_daemonsets
 from agent.core.memory_usage.peak_history import peaks_to_store
 from agent.core.state import backoffs
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import Action, DeleteClaim, WriteHolds
 from agent.model.inputs.snapshot import Snapshot
@@ -60,7 +61,7 @@ def with_updated_backoffs(cluster: ClusterState) -> ClusterState:
     updated = with_missing_directories(cluster, updated)
     snapshot = backoffs.with_backoffs(cluster.snapshot, updated)
 
-    rejections = backoffs.of_kind(updated, backoffs.BackoffKind.SCHEDULER_REFUSES)
+    rejections = backoffs.of_kind(updated, BackoffKind.SCHEDULER_REFUSES)
     rejected_pods = {backoff.pod for backoff in rejections.values()}
     if not rejected_pods:
         return replace(cluster, snapshot=snapshot)
@@ -120,7 +121,7 @@ def state_to_write(stored: StoredState, desired: StoredState) -> StoredState | N
     """
     # A failing pool's record never expires, so its removal must be written too. Otherwise the record would apply again
     # once the node that proved the pool healthy is gone.
-    failing_pool = backoffs.BackoffKind.FAILING_POOL
+    failing_pool = BackoffKind.FAILING_POOL
     is_up_to_date = (
         desired.orphans_awaiting_user == stored.orphans_awaiting_user
         and backoffs.of_kind(desired.backoffs, failing_pool) == backoffs.of_kind(stored.backoffs, failing_pool)

@@ -15,7 +15,8 @@ from agent.aws.ec2 import Ec2
 from agent.aws.errors import Denied, NoCredentials
 from agent.aws.nodeclass_resolution import ResolvedClass, has_key_pair
 from agent.core.lifecycle import failing_pools
-from agent.core.state.backoffs import BackoffKind, of_kind
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import of_kind
 from agent.kube.raw_objects import uid_of_cluster
 from agent.kube.state_configmap import read_state_configmap
 from agent.manifests import ParsedNodeClass

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.core.devices.snapshot_with_device_resources import with_devices
-from agent.core.state import backoffs
+from agent.core.state.backoff_kinds import BackoffKind, kind_of
 from agent.kube.state_configmap import decode_state_configmap
 from agent.manifests.device_selectors import device_matches_selector
 from agent.model.actions import DisruptNode
@@ -43,8 +43,8 @@ def summary(plan):
 
 @pytest.mark.parametrize("kind", [*KINDS, "missing-devices"])
 def test_stored_backoff_is_recognized_as_its_kind(kind):
-    found = {backoffs.kind_of(*entry) for entry in stored(kind)[1].stored.backoffs.items()}
-    assert found == {backoffs.BackoffKind[kind.upper().replace("-", "_")]}
+    found = {kind_of(*entry) for entry in stored(kind)[1].stored.backoffs.items()}
+    assert found == {BackoffKind[kind.upper().replace("-", "_")]}
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -12,7 +12,7 @@ from agent.core.draining.workloads.workload_replicas import replicas_of, workloa
 from agent.core.scheduling.node_fit import free_capacity_of, node_allows_pod
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.model.kubernetes import Node, Pod
 from agent.model.resources import Resources

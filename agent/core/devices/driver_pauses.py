@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from agent.core.devices.device_needs import DeviceNeeds
 from agent.core.devices.driver_failures import DriverFailure, DriverFailures, RegisteredNode
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.inputs.stored_state import Backoff

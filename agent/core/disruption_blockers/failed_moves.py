@@ -17,7 +17,8 @@ from agent.core.draining.workloads.moves import MAX_JOB_BACKOFF
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.pod_classification import is_pending, is_reschedulable, name_stem, pods_launched_for
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind, Backoffs
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState, replacement_names_of
 from agent.model.inputs.observations import EvictedRequests
 from agent.model.inputs.stored_state import Backoff

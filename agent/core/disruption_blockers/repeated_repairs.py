@@ -14,7 +14,8 @@ from typing import Final
 
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.state import backoffs, node_health
-from agent.core.state.backoffs import BackoffKind, Backoffs
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import NodeClaim

@@ -10,6 +10,7 @@ from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.workloads import longhorn_replicas
 from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction, pods_selected_by_pdb
 from agent.core.state import backoffs
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import policy_of
 from agent.model.inputs.stored_state import Backoff
@@ -43,7 +44,7 @@ def should_try_switchover(
 
 def failed_switchover_of(cluster: ClusterState, candidate: Candidate) -> Backoff | None:
     """Return the back-off after a cordon that did not make the operator lift its PDB, or None if none is active."""
-    return backoffs.find_active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name)
+    return backoffs.find_active(cluster.snapshot, BackoffKind.SWITCHOVER, candidate.claim.name)
 
 
 def has_pdb_with_unready_pods(cluster: ClusterState, candidate: Candidate) -> bool:

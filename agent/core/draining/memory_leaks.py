@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from agent.core.memory_usage.leaks import find_fixed_leaks, outgrows_nodes
 from agent.core.memory_usage.safety_margin import MIB
 from agent.core.memory_usage.workload_peaks import pods_by_workload
-from agent.core.state.backoffs import BackoffKind, Backoffs, by_stored_key, of_kind, stored_in
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import Backoffs, by_stored_key, of_kind, stored_in
 from agent.core.state.kubelet_evictions import memory_evictions_by_workload
 from agent.core.state.pod_owners import workload_key
 from agent.model.inputs.memory_usage import KubeletEviction

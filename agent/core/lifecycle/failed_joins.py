@@ -21,7 +21,8 @@ from agent.core.lifecycle import short_lived_capacity
 from agent.core.lifecycle.failed_launches import failed_launches
 from agent.core.lifecycle.pod_network import network_test
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind, Backoffs
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.ec2 import CapacityError

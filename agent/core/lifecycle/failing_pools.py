@@ -25,7 +25,8 @@ from msgspec.structs import replace
 from agent.core.lifecycle.failed_launches import FailedLaunch, detect_failed_launch
 from agent.core.lifecycle.pod_network import network_test
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind, Backoffs
+from agent.core.state.backoff_kinds import BackoffKind, kind_of
+from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState, hash_annotations
 from agent.model import names
 from agent.model.ec2 import NodeClass
@@ -40,7 +41,7 @@ _KIND = BackoffKind.FAILING_POOL
 def with_failing_pools(cluster: ClusterState, current: Backoffs) -> Backoffs:
     """Return a copy of ``current`` with an up-to-date record for each pool whose new nodes fail."""
     records = backoffs.of_kind(current, _KIND)
-    updated = {key: backoff for key, backoff in current.items() if backoffs.kind_of(key, backoff) is not _KIND}
+    updated = {key: backoff for key, backoff in current.items() if kind_of(key, backoff) is not _KIND}
     failures_by_pool = _failures_by_pool(cluster)
     for pool in cluster.snapshot.pools:
         record = records.get(pool.name)

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from agent.core.state import backoffs
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState, object_ref, pool_and_class_generations
 from agent.model import names
 from agent.model.actions import Action, SetProtectedMode
@@ -66,7 +67,7 @@ def _static_pool_backoff(cluster: ClusterState, pool: NodePool) -> ProtectedMode
 
     Back-offs normally apply to pending pods. A static pool launches without pods, so the pool itself has to wait.
     """
-    backoff = backoffs.find_active(cluster.snapshot, backoffs.BackoffKind.STATIC_POOL, pool.name)
+    backoff = backoffs.find_active(cluster.snapshot, BackoffKind.STATIC_POOL, pool.name)
     if pool.replicas is None or backoff is None:
         return None
     return _new_protection(cluster, pool, backoff.until, trial=_STATIC_POOL_BACKOFF)

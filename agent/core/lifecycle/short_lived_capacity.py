@@ -14,7 +14,8 @@ from typing import Final
 
 from agent.core.lifecycle.failed_launches import MIN_SUCCESSFUL_UPTIME, failed_launches, initialized_since
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind, Backoffs
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.ec2 import CapacityError

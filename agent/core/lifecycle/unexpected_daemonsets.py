@@ -21,7 +21,8 @@ from agent.core.scheduling.node_affinity import required_node_alternatives
 from agent.core.scheduling.requirements import Requirements, normalized_labels
 from agent.core.scheduling.taints import has_just_joined
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind, Backoffs
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.inputs.stored_state import Backoff

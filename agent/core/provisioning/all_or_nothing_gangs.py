@@ -26,7 +26,8 @@ from agent.core.provisioning.pod_priority import schedule_by_priority
 from agent.core.scheduling.gangs import Gang, pending_gangs
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind, Backoffs
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.verification.gangs import check_gangs_can_start
 from agent.model.inputs.stored_state import Backoff

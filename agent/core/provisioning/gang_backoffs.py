@@ -18,7 +18,7 @@ from agent.core.scheduling.gangs import GANG_INCOMPLETE, Gang, gang_deadline, ga
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.pod_classification import PREEMPTION_TIMEOUT, is_expendable
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.inputs.stored_state import Backoff

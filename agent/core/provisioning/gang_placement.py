@@ -18,6 +18,7 @@ from agent.core.scheduling.gangs import gang_name
 from agent.core.scheduling.node_affinity import with_node_requirement
 from agent.core.scheduling.requirements import normalize_label_key
 from agent.core.state import backoffs, node_health
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, Pod
@@ -87,7 +88,7 @@ def _with_gang_affinity(snapshot: Snapshot, pod: Pod, zones: Sequence[str]) -> P
 
     # A gang backs off when it got only some of its nodes. ``tries`` counts those attempts, so it prefers each zone in
     # turn. All members read the same back-off, and so prefer the same zone.
-    last_backoff = backoffs.find_last(snapshot, backoffs.BackoffKind.GANG, gang_name(pod))
+    last_backoff = backoffs.find_last(snapshot, BackoffKind.GANG, gang_name(pod))
     if last_backoff is None or not zones:
         return pod
     next_zone = zones[last_backoff.tries % len(zones)]

@@ -27,7 +27,8 @@ from agent.core.scheduling.taints import (
     tolerates,
 )
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind, Backoffs
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Node, NodeClaim, NodePool, Pod, Taint

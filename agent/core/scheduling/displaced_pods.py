@@ -9,6 +9,7 @@ from agent.core.scheduling.eviction_rules import may_be_evicted, pdbs_blocking_e
 from agent.core.scheduling.pod_classification import is_active, is_expendable, is_reschedulable, local_volumes_of
 from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.core.state import backoffs
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import CordonReason, cordon_reason_of
 from agent.model.kubernetes import Node, NodeClaim, Pod
@@ -42,7 +43,7 @@ def _is_terminating_after_failed_replacement(cluster: ClusterState, pod: Pod) ->
     claim = cluster.claim_of(pod.node_name or "")
     if claim is None or claim.meta.deleted_at is not None or pod.meta.deleted_at is None:
         return False
-    return backoffs.find_last(cluster.snapshot, backoffs.BackoffKind.REPLACEMENT, claim.name) is not None
+    return backoffs.find_last(cluster.snapshot, BackoffKind.REPLACEMENT, claim.name) is not None
 
 
 def find_displaced_pods(cluster: ClusterState) -> tuple[Pod, ...]:

@@ -9,6 +9,6 @@ A snapshot is the state of the cluster and of EC2 at one instant, mostly as flat
   ``data_records``. ``local_volumes`` describes that data, and ``disposable_annotations`` says which may be lost.
 * Pods: ``pod_owners`` finds a pod's workload, ``failing_pods`` the pods that cannot start, and ``kubelet_evictions``
   those that were stopped because their node ran out of memory or another resource.
-* Time: ``backoffs`` delays retries, ``cron_windows`` evaluates schedules, and ``future_timestamps`` corrects
-  impossible times.
+* Time: ``backoffs`` and ``backoff_kinds`` delay retries, ``cron_windows`` evaluates schedules, and
+  ``future_timestamps`` corrects impossible times.
 """

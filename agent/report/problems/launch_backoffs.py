@@ -11,7 +11,8 @@ from typing import Final
 import msgspec
 
 from agent.core.lifecycle.launch_backoff.workloads import workload_id_of
-from agent.core.state.backoffs import BackoffKind, kind_of, of_kind
+from agent.core.state.backoff_kinds import BackoffKind, kind_of
+from agent.core.state.backoffs import of_kind
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import INTERRUPTED
 from agent.model.inputs.stored_state import Backoff

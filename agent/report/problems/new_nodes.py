@@ -18,7 +18,8 @@ from agent.core.lifecycle.nodeclaim_initialization import initialization_blocker
 from agent.core.lifecycle.nodepool_status import PAUSED_REASON
 from agent.core.lifecycle.pod_network import network_test
 from agent.core.lifecycle.protected_mode import protected_mode_of
-from agent.core.state.backoffs import BackoffKind, of_kind
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import of_kind
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Condition, NodeClaim, NodePool

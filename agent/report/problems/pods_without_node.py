@@ -10,7 +10,7 @@ from typing import Final
 
 from agent.core.lifecycle.launch_backoff.workloads import workload_id_of
 from agent.core.scheduling.pod_classification import is_expendable
-from agent.core.state.backoffs import BackoffKind
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import INTERRUPTED
 from agent.model import names

@@ -15,7 +15,8 @@ from typing import Final, NamedTuple
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from agent.core.state.backoffs import BackoffKind, of_kind
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import of_kind
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.inputs.snapshot import Snapshot

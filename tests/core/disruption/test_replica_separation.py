@@ -11,7 +11,8 @@ from agent.core.disruption.separation import replica_separation
 from agent.core.explanations.nodes import explain_node
 from agent.core.explanations.pods_and_nodepools import explain_pod
 from agent.core.forecast.future_cycles import run_forecast
-from agent.core.state.backoffs import BackoffKind, of_kind
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import of_kind
 from agent.core.state.cluster import ClusterState
 from agent.model import actions as a
 from agent.model import names

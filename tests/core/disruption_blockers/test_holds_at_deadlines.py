@@ -11,7 +11,7 @@ from agent.core.disruption_blockers import blocking_rules
 from agent.core.disruption_blockers.blocker import BlockerKind
 from agent.core.disruption_blockers.candidates import as_candidate
 from agent.core.scheduling.well_known_pods import LONGHORN_NODE_LABEL
-from agent.core.state.backoffs import BackoffKind
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import CordonNode, DeleteClaim, DisruptNode

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.state.backoffs import BackoffKind, kind_of
+from agent.core.state.backoff_kinds import BackoffKind, kind_of
 from agent.model import names
 from agent.model.kubernetes import Condition
 from tests.build import NOW, claim, conditions, machine, meta, node, pod, snapshot

@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.state.backoffs import BackoffKind, of_kind
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import of_kind
 from agent.model import names
 from agent.model.ec2 import Image
 from agent.model.inputs.stored_state import StateConfigMap

@@ -8,7 +8,8 @@ import pytest
 
 from agent.core.decide import decide
 from agent.core.scheduling.pod_classification import find_pending_pods
-from agent.core.state.backoffs import BackoffKind, of_kind
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import of_kind
 from agent.model import actions as a
 from agent.model import names
 from agent.model.ec2 import FleetOverride, Instance, LaunchRequest

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.state.backoffs import BackoffKind
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.model import names
 from agent.model.ec2 import CapacityError
 from agent.model.inputs.in_process_state import InProcessState

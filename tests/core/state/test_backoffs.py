@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.state.backoffs import BackoffKind, exponential_delay
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import exponential_delay
 from agent.model import names
 from agent.model.inputs.stored_state import Backoff, StateConfigMap, StoredState
 from agent.model.reasons import Reason

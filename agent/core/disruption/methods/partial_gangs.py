@@ -22,7 +22,7 @@ from agent.core.scheduling.gangs import (
 from agent.core.scheduling.offerings import price_of
 from agent.core.scheduling.pod_classification import pods_launched_for
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.model.actions import DisruptNode
 from agent.model.kubernetes import NodeClaim

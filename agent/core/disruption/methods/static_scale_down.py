@@ -18,6 +18,7 @@ from agent.core.disruption_blockers.rules.node_rules import blocked_by_annotatio
 from agent.core.disruption_blockers.rules.pod_rules import blocked_by_bare_pod, blocked_by_protected_pod_or_pdb
 from agent.core.scheduling.offerings import price_of
 from agent.core.state import backoffs
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.model.actions import DisruptNode
 from agent.model.kubernetes import NodeClaim, NodePool
@@ -126,7 +127,7 @@ def _rank(cluster: ClusterState, candidate: Candidate) -> _Rank:
 
     if blocker.kind is BlockerKind.WORK:
         return _Rank.BLOCKED_BY_WORK
-    failed_switchover = backoffs.find_active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name)
+    failed_switchover = backoffs.find_active(cluster.snapshot, BackoffKind.SWITCHOVER, candidate.claim.name)
     if blocker.kind is BlockerKind.DATA or failed_switchover is not None:
         return _Rank.BLOCKED_INDEFINITELY
     return _Rank.BLOCKED

@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from agent.core.lifecycle.failed_launches import has_drifted_before_initialization
 from agent.core.scheduling.gangs import GANG_INCOMPLETE, gang_name, running_gangs
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind, Backoffs
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState, replacement_names_of
 from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Node, NodeClaim

@@ -16,7 +16,8 @@ from agent.core.disruption.separation.steps import SEPARATION_REASON, Separation
 from agent.core.disruption_blockers.colocated_replicas import ColocatedReplicas
 from agent.core.disruption_blockers.serving_workers import former_only_worker, only_worker_record_name
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind, Backoffs
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import NodeClaim

@@ -13,7 +13,8 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.core.scheduling.input_and_result import SchedulingResult
-from agent.core.state.backoffs import BackoffKind, Backoffs
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState, object_ref
 from agent.model import names
 from agent.model.actions import HandOverPod, Launch, SetMoveTaint

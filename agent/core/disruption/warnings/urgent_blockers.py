@@ -14,6 +14,7 @@ from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG
 from agent.core.scheduling.unrepeatable_work import may_never_finish
 from agent.core.state import backoffs
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import launches_resume_at
 from agent.core.state.disruption_policies import policy_of
@@ -56,7 +57,7 @@ def _is_urgent(cluster: ClusterState, candidate: Candidate, entry: BlockedNode) 
     # EC2's deadline is going to override the following protections.
     if entry.kind in PDB_KINDS:
         # A database operator first gets its chance to switch over. A back-off shows that this has failed.
-        return backoffs.find_last(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name) is not None
+        return backoffs.find_last(cluster.snapshot, BackoffKind.SWITCHOVER, candidate.claim.name) is not None
     if entry.kind == BlockerKind.WORK:
         is_deadline_near = entry.until is not None and entry.until - now < BLOCKED_TOO_LONG
         return is_deadline_near or may_never_finish(candidate.pods_to_wait_for, now)

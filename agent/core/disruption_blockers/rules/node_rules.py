@@ -16,6 +16,7 @@ from agent.core.disruption_blockers.repeated_repairs import MAX_FUTILE_REPAIRS, 
 from agent.core.lifecycle.nodeclaims import lost_tags_reason
 from agent.core.scheduling.do_not_disrupt import NODE_PROTECTIONS, find_protecting_annotation
 from agent.core.state import backoffs, node_health
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState, replacement_names_of
 from agent.core.state.cordon_annotations import is_cordoned_by_other
 from agent.model import names
@@ -72,7 +73,7 @@ def do_not_repair_blocker(claim: NodeClaim, node: Node) -> DisruptionBlocker | N
 
 def blocked_by_failed_replacement(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
     """Block a node during the back-off after its replacement has failed."""
-    backoff = backoffs.find_active(cluster.snapshot, backoffs.BackoffKind.REPLACEMENT, candidate.claim.name)
+    backoff = backoffs.find_active(cluster.snapshot, BackoffKind.REPLACEMENT, candidate.claim.name)
     if backoff is None or _have_replacements_become_ready(cluster, candidate.claim):
         return None
     return DisruptionBlocker(
@@ -95,7 +96,7 @@ def _have_replacements_become_ready(cluster: ClusterState, claim: NodeClaim) -> 
 def blocked_by_futile_repairs(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
     """Block the repair of a node whose predecessors were replaced for the same problem, which did not help."""
     subject = repair_subject(cluster, candidate)
-    repairs = backoffs.find_active(cluster.snapshot, backoffs.BackoffKind.REPAIR, subject)
+    repairs = backoffs.find_active(cluster.snapshot, BackoffKind.REPAIR, subject)
     if repairs is None or repairs.tries < MAX_FUTILE_REPAIRS or not replaces_repaired_node(candidate.claim, repairs):
         return None
     next_repair = format_time(repairs.until, cluster.snapshot.now)

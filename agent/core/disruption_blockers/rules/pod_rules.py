@@ -27,6 +27,7 @@ from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction, protect
 from agent.core.scheduling.gangs import gang_name
 from agent.core.scheduling.pod_classification import is_active, is_reschedulable
 from agent.core.state import backoffs
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Pod
@@ -172,9 +173,9 @@ def blocked_by_recent_move(cluster: ClusterState, candidate: Candidate) -> Disru
         return None  # saves looking at each pod
     recently_moved: list[tuple[datetime, PodKey]] = []
     for pod in candidate.pods:
-        if backoff := backoffs.find_active(snapshot, backoffs.BackoffKind.MOVE, pod.owner_uid):
+        if backoff := backoffs.find_active(snapshot, BackoffKind.MOVE, pod.owner_uid):
             return DisruptionBlocker(f"Pod {pod.key}", backoff.reason.message, BlockerKind.BACKOFF, backoff.until)
-        if backoff := backoffs.find_active(snapshot, backoffs.BackoffKind.OUT_OF_MEMORY, pod.owner_uid):
+        if backoff := backoffs.find_active(snapshot, BackoffKind.OUT_OF_MEMORY, pod.owner_uid):
             message = f"{backoff.reason.message}, and is not moved until {format_time(backoff.until, snapshot.now)}"
             return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.RECENT_MOVE, backoff.until)
         if movable_at := movable_again_at(cluster, pod):

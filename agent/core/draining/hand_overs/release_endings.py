@@ -22,7 +22,7 @@ from agent.core.draining.hand_overs.released_pods import (
     owner_state,
 )
 from agent.core.draining.hand_overs.separation_waits import active_pods_of, separation_wait
-from agent.core.state.backoffs import BackoffKind
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import DeletePod, ReturnPod
 from agent.model.kubernetes import Pod, Workload

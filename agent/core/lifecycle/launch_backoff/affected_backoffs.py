@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from agent.core.lifecycle.launch_backoff.workloads import reschedulable_pods, workload_id_of
 from agent.core.scheduling.pod_classification import name_stem, pods_launched_for
-from agent.core.state.backoffs import BackoffKind
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import NodeClaim, Pod

@@ -8,7 +8,8 @@ from collections.abc import Collection, Iterable
 from datetime import datetime
 
 from agent.core.lifecycle.launch_backoff.workloads import ANY_REVISION, revision_of, workload_id_of
-from agent.core.state.backoffs import BackoffKind, find_active, of_kind, pod_subject, stored_in
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import find_active, of_kind, pod_subject, stored_in
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.stored_state import Backoff, StoredState
 from agent.model.kubernetes import Pod

@@ -16,8 +16,8 @@ from agent.core.lifecycle.failed_launches import failed_launches, initialized_si
 from agent.core.lifecycle.launch_backoff.affected_backoffs import BackoffId, LaunchBackoffs, affected_backoffs, find_pod
 from agent.core.lifecycle.launch_backoff.recoveries import without_recovered
 from agent.core.lifecycle.launch_backoff.workloads import revision_of
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.backoffs import (
-    BackoffKind,
     Backoffs,
     after_failure,
     is_new_failure,

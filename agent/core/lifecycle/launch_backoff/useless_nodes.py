@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from agent.core.lifecycle.launch_backoff.workloads import reschedulable_pods, revision_of, workload_id_of
 from agent.core.scheduling.pod_classification import pods_launched_for
-from agent.core.state.backoffs import BackoffKind, Backoffs, after_failure, by_stored_key, find_last, pod_subject
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import Backoffs, after_failure, by_stored_key, find_last, pod_subject
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Node, NodeClaim, Pod

@@ -19,7 +19,8 @@ from agent.core.lifecycle.scheduler_disagreements.schedulable_nodes import sched
 from agent.core.lifecycle.scheduler_disagreements.scheduler_attempts import quoted_message
 from agent.core.scheduling.pod_classification import is_pending, pods_launched_for
 from agent.core.state import backoffs
-from agent.core.state.backoffs import BackoffKind, Backoffs, pod_subject
+from agent.core.state.backoff_kinds import BackoffKind
+from agent.core.state.backoffs import Backoffs, pod_subject
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.inputs.stored_state import Backoff
