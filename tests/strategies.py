@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.requirements import ABSENT, ANYTHING, ValueSet, value_set
-from agent.core.state.cluster import StateNode
+from agent.core.state.state_nodes import StateNode
 from agent.model import names
 from agent.model.ec2 import InstanceType, Offering
 from agent.model.inputs.decision_settings import DecisionSettings

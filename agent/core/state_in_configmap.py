@@ -92,7 +92,7 @@ def with_planned_deletions(cluster: ClusterState, actions: Iterable[Action]) -> 
     unconfirmed = frozenset(
         claim.name for claim in snapshot.claims if claim.name in deleted_names and not claim.is_being_removed
     )
-    cluster = replace(cluster, pending_deletions=unconfirmed)
+    cluster = cluster.with_pending_deletions(unconfirmed)
     cluster = cluster.reindexed(replace(snapshot, claims=tuple(claims)))
     return with_updated_backoffs(cluster)
 

@@ -16,8 +16,8 @@ from agent.core.admission.client_certificates import (
     node_name_of,
     requested_node_name,
 )
-from agent.core.state.cluster import ClusterState, object_ref
-from agent.model.actions import ReviewCertificate
+from agent.core.state.cluster import ClusterState
+from agent.model.actions import ReviewCertificate, object_ref
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import CertificateRequest
 from agent.model.reasons import Reason

@@ -24,6 +24,7 @@ from agent.core.devices.device_index import DeviceIndex
 from agent.core.scheduling.eviction_rules import find_pdbs_of
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
+from agent.core.state.state_nodes import state_nodes_of
 from agent.model import names
 from agent.model.devices import DeviceAllocation, DeviceObjects, NodeSelectorTerms, ResourceClaim, ResourceClaimSpec
 from agent.model.kubernetes import Pod, PodResourceClaim
@@ -85,7 +86,7 @@ class PodClaimsIndex:
         }
         self.undisrupted_nodes = {
             state_node.node.name
-            for state_node in cluster.state_nodes()
+            for state_node in state_nodes_of(cluster)
             if state_node.node and not state_node.is_being_removed
         }
 

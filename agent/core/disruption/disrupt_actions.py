@@ -15,10 +15,11 @@ from agent.core.disruption_blockers.shortened_drains import drain_deadline
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.pod_classification import is_expendable
 from agent.core.scheduling.unrepeatable_work import never_started
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import Urgency, policy_of
 from agent.core.state.node_disruptions import NodeDisruption
-from agent.model.actions import DisruptNode, Launch
+from agent.core.state.replacement_progress import is_ready_to_take_over
+from agent.model.actions import DisruptNode, Launch, object_ref
 from agent.model.names import ClaimName, NodeName, PodKey
 from agent.model.reasons import Reason, ReasonCode, format_duration
 
@@ -39,7 +40,7 @@ class DisruptActionFactory:
         self._starting_claim_by_node: dict[str | None, ClaimName] = {
             claim.node_name: claim.name
             for claim in cluster.snapshot.claims
-            if claim.node_name is not None and not cluster.is_ready_to_take_over(claim)
+            if claim.node_name is not None and not is_ready_to_take_over(cluster, claim)
         }
         self._unassigned_static_launches: list[Launch] = [
             launch for launch in launches if cluster.pools_by_name[launch.draft.pool].replicas is not None

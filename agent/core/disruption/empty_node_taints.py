@@ -27,9 +27,8 @@ from agent.core.draining.load_balancers.targets import is_load_balancer_target, 
 from agent.core.draining.out_of_memory_pods import crowded_out_pods_to_plan
 from agent.core.draining.workloads.awaited_replacements import consolidation_paused_until
 from agent.core.scheduling.pod_classification import pods_launched_for
-from agent.core.state.cluster import object_ref
 from agent.model import names
-from agent.model.actions import SetIdle
+from agent.model.actions import SetIdle, object_ref
 from agent.model.reasons import Reason
 
 

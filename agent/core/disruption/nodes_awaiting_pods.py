@@ -18,7 +18,8 @@ from agent.core.draining.workloads.awaited_replacements import terminating_witho
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.pod_classification import find_preemptors, is_reschedulable, pods_launched_for
-from agent.core.state.cluster import ClusterState, StateNode
+from agent.core.state.cluster import ClusterState
+from agent.core.state.state_nodes import StateNode
 from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.names import ClaimName, PodKey
 

@@ -19,12 +19,13 @@ from agent.core.draining.undoable_deletions import can_undo_deletion
 from agent.core.lifecycle.cordons import request_uncordon
 from agent.core.lifecycle.orphaned_instances import rebuilt_claim
 from agent.core.lifecycle.reconcile_results import ReconcileResult
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import (
     AdoptMachine,
     RemoveFinalizer,
     StampClaim,
+    object_ref,
 )
 from agent.model.ec2 import Instance
 from agent.model.kubernetes import Node, NodeClaim, NodePool
@@ -137,7 +138,7 @@ def _find_stage(cluster: ClusterState, claim: NodeClaim, node: Node, instance: I
         return _Stage.NEW_CLAIM_CREATED if new_claim.uid else _Stage.NEW_CLAIM_REQUESTED
     if not can_undo_deletion(cluster, claim):
         return _Stage.NOT_ELIGIBLE
-    if cause is _Cause.POOL_RECREATED and node.name not in cluster.retained_nodes:
+    if cause is _Cause.POOL_RECREATED and node.name not in cluster.removals.retained_nodes:
         return _Stage.NOT_ELIGIBLE  # only a node whose drain is held back returns with its pool
     return _Stage.NEEDS_NEW_CLAIM
 

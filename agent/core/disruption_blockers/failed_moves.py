@@ -19,7 +19,8 @@ from agent.core.scheduling.pod_classification import is_pending, is_reschedulabl
 from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.backoffs import Backoffs
-from agent.core.state.cluster import ClusterState, replacement_names_of
+from agent.core.state.cluster import ClusterState
+from agent.core.state.replacement_progress import replacement_names_of
 from agent.model.inputs.observations import EvictedRequests
 from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import NodeClaim, Pod

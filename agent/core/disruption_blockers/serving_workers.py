@@ -15,7 +15,8 @@ from typing import Final
 from agent.core.disruption_blockers.colocated_replicas import SETTLING_TIME, ColocatedReplicas
 from agent.core.draining.single_replica_blockers import is_serving
 from agent.core.draining.workloads.workload_replicas import workload_of
-from agent.core.state.cluster import ClusterState, StateNode
+from agent.core.state.cluster import ClusterState
+from agent.core.state.state_nodes import StateNode
 from agent.model.kubernetes import Node, Pod
 
 _MAX_BURST_TIME: Final = timedelta(days=1)

@@ -10,9 +10,9 @@ from agent.core.scheduling.node_affinity import required_node_alternatives
 from agent.core.scheduling.pod_classification import is_reschedulable, local_volumes_of
 from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.core.state import node_health
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.actions import Action, DeletePod, EvictPod
+from agent.model.actions import Action, DeletePod, EvictPod, object_ref
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.reasons import Reason
 

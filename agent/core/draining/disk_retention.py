@@ -9,9 +9,9 @@ shows that they hold no data. A volume that EC2 would have kept anyway, such as 
 """
 
 from agent.core.draining.workloads.local_data_tracking import has_data_on_disks
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.actions import KeepDisks, ReleaseDisks
+from agent.model.actions import KeepDisks, ReleaseDisks, object_ref
 from agent.model.kubernetes import NodeClaim
 from agent.model.reasons import Reason
 

@@ -51,7 +51,7 @@ def _waits_only_for_longhorn(cluster: ClusterState, drain: Drain) -> bool:
     if drain.pods_to_move or drain.finishing_pods:
         return False
     # A partly retained node is kept for its data anyway.
-    if drain.node.name in cluster.partly_retained_nodes or not may_have_last_replica(cluster, drain.node.name):
+    if drain.node.name in cluster.removals.partly_retained_nodes or not may_have_last_replica(cluster, drain.node.name):
         return False
     # A node that stays in its load balancers still waits for more than Longhorn.
     return exclusion.exclusion_blocker(cluster, drain) is None

@@ -10,8 +10,7 @@ cordoned would keep new pods Pending for nothing. The NodeClaim's condition Drai
 
 from agent.core.lifecycle.cordons import request_uncordon
 from agent.core.lifecycle.reconcile_results import ReconcileResult
-from agent.core.state.cluster import object_ref
-from agent.model.actions import SetCondition
+from agent.model.actions import SetCondition, object_ref
 from agent.model.kubernetes import Condition, NodeClaim
 from agent.model.reasons import Reason
 

@@ -24,8 +24,8 @@ from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
 from agent.core.draining.load_balancers.targets import has_other_target, is_excluded
-from agent.core.state.cluster import ClusterState, object_ref
-from agent.model.actions import SetTargetGroups
+from agent.core.state.cluster import ClusterState
+from agent.model.actions import SetTargetGroups, object_ref
 from agent.model.kubernetes import Node, NodeClaim
 from agent.model.names import InstanceId
 from agent.model.plan import Notice

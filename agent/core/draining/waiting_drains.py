@@ -40,7 +40,7 @@ def is_exempt_from_budgets(cluster: ClusterState, claim: NodeClaim) -> bool:
     """Return whether the NodeClaim's drain need not count against its NodePool's disruption budgets."""
     drain = drain_of(cluster, claim)
     if drain is None:
-        return claim.node_name in cluster.retained_nodes
+        return claim.node_name in cluster.removals.retained_nodes
     wait = _wait_of(cluster, drain)
     if wait is _Wait.EMPTIED:
         # Until kube-scheduler has tried the replacement of a single replica from this node, the capacity that it
@@ -53,7 +53,7 @@ def is_exempt_from_repair_budget(cluster: ClusterState, claim: NodeClaim) -> boo
     """Return whether the NodeClaim's drain need not hold up the repair of other nodes."""
     drain = drain_of(cluster, claim)
     if drain is None:
-        return claim.node_name in cluster.retained_nodes
+        return claim.node_name in cluster.removals.retained_nodes
     wait = _wait_of(cluster, drain)
     if wait is _Wait.DEADLINE:
         # A repair cannot wait as long as another drain's deadline, unless that drain is a repair too.
@@ -63,7 +63,7 @@ def is_exempt_from_repair_budget(cluster: ClusterState, claim: NodeClaim) -> boo
 
 def _wait_of(cluster: ClusterState, drain: Drain) -> _Wait | None:
     """Return how the drain waits, or None if it is making progress."""
-    if drain.node.name in cluster.partly_retained_nodes:
+    if drain.node.name in cluster.removals.partly_retained_nodes:
         return _Wait.PARTLY_RETAINED
     if not drain.pods_to_move:
         return _Wait.EMPTIED if _must_emptied_node_wait(cluster, drain) else None

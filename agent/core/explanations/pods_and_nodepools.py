@@ -25,9 +25,10 @@ from agent.core.provisioning.scheduler import schedule
 from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.pod_classification import find_preemptors, is_pending
-from agent.core.state.cluster import ClusterState, StateNode
+from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import CronWindow, is_window_open, upcoming_windows
 from agent.core.state.pod_owners import workload_key
+from agent.core.state.state_nodes import StateNode
 from agent.model import names
 from agent.model.actions import DisruptNode, Launch
 from agent.model.inputs.snapshot import Snapshot

@@ -16,9 +16,9 @@ from agent.core.decide import decide
 from agent.core.disruption.separation.reporting import separated_pods
 from agent.core.forecast.cluster_after_plan import BlockedDeletions, simulate_plan
 from agent.core.scheduling.offerings import price_of
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.actions import DisruptNode, Launch
+from agent.model.actions import DisruptNode, Launch, object_ref
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodeClaim, Placeholder
 from agent.model.names import PodKey, PoolName

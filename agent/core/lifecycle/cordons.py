@@ -17,7 +17,7 @@ from datetime import datetime
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import (
     CordonAnnotation,
     CordonReason,
@@ -28,7 +28,7 @@ from agent.core.state.cordon_annotations import (
     read_cordon_annotation,
 )
 from agent.model import names
-from agent.model.actions import CordonNode, ObjectRef
+from agent.model.actions import CordonNode, ObjectRef, object_ref
 from agent.model.kubernetes import DISRUPTED, DISRUPTING, Node, NodeClaim, Taint
 from agent.model.reasons import Reason
 

@@ -27,7 +27,8 @@ from agent.core.lifecycle.pod_network import network_test
 from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind, kind_of
 from agent.core.state.backoffs import Backoffs
-from agent.core.state.cluster import ClusterState, hash_annotations
+from agent.core.state.cluster import ClusterState
+from agent.core.state.pool_versions import hash_annotations
 from agent.model import names
 from agent.model.ec2 import NodeClass
 from agent.model.inputs.stored_state import Backoff

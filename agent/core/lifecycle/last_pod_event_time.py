@@ -13,8 +13,8 @@ from datetime import datetime, timedelta
 from typing import Final, NamedTuple, Self
 
 from agent.core.scheduling.pod_classification import is_expendable
-from agent.core.state.cluster import ClusterState, object_ref
-from agent.model.actions import RecordPodEvent
+from agent.core.state.cluster import ClusterState
+from agent.model.actions import RecordPodEvent, object_ref
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import ClaimUid
 from agent.model.reasons import Reason

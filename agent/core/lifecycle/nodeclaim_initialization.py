@@ -14,9 +14,9 @@ from agent.core.lifecycle.starting_nodes.timeouts import await_initialization_st
 from agent.core.lifecycle.uncordoning import missing_driver
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.scheduling.taints import is_ephemeral
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.actions import InitializeNode
+from agent.model.actions import InitializeNode, object_ref
 from agent.model.kubernetes import Node, NodeClaim
 from agent.model.reasons import Reason
 from agent.model.resources import ALLOCATION_RESOURCE_PREFIX, DEVICE_RESOURCE_PREFIX

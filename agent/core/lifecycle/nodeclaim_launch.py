@@ -19,9 +19,9 @@ import msgspec
 from agent.core.lifecycle.failed_joins import list_avoided_capacity
 from agent.core.lifecycle.reconcile_results import ReconcileResult, deadline_after, delete_step
 from agent.core.scheduling.offerings import build_overrides
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.actions import ContinueLaunch, RecordLaunch
+from agent.model.actions import ContinueLaunch, RecordLaunch, object_ref
 from agent.model.ec2 import Instance, InstanceType, LaunchRequest, NodeClass
 from agent.model.kubernetes import NodeClaim
 from agent.model.reasons import Reason, format_duration

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from agent.core.lifecycle.reconcile_results import ReconcileResult, deadline_after, delete_step
 from agent.core.lifecycle.starting_nodes.startup_cordon import needs_startup_cordon
 from agent.core.lifecycle.uncordoning import awaited_pods
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.actions import RegisterNode
+from agent.model.actions import RegisterNode, object_ref
 from agent.model.kubernetes import Node, NodeClaim, Taint
 from agent.model.plan import Notice
 from agent.model.reasons import Reason, format_duration

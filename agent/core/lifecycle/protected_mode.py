@@ -12,9 +12,10 @@ import msgspec
 
 from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind
-from agent.core.state.cluster import ClusterState, object_ref, pool_and_class_generations
+from agent.core.state.cluster import ClusterState
+from agent.core.state.pool_versions import pool_and_class_generations
 from agent.model import names
-from agent.model.actions import Action, SetProtectedMode
+from agent.model.actions import Action, SetProtectedMode, object_ref
 from agent.model.kubernetes import NodePool
 from agent.model.messages.quoting import shell_quote
 from agent.model.names import PoolName

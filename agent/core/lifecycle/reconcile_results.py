@@ -5,8 +5,7 @@ from datetime import datetime, timedelta
 import msgspec
 
 from agent.core.lifecycle.cordons import UNCHANGED, CordonRequest
-from agent.core.state.cluster import object_ref
-from agent.model.actions import Action, DeleteClaim
+from agent.model.actions import Action, DeleteClaim, object_ref
 from agent.model.kubernetes import NodeClaim
 from agent.model.plan import Notice
 from agent.model.reasons import Reason, ReasonCode

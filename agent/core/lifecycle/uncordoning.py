@@ -21,9 +21,9 @@ from agent.core.lifecycle.volume_drivers import awaited_driver
 from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.scheduling.pod_classification import is_pending, pods_launched_for
 from agent.core.scheduling.taints import UNSCHEDULABLE, lasting_taints, tolerates, without_starting_cordon
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.actions import Action, OpenNode
+from agent.model.actions import Action, OpenNode, object_ref
 from agent.model.kubernetes import Node, NodeClaim, Pod, Taint
 from agent.model.plan import Placement
 

@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 from agent.core.provisioning.provisioning_requests import active_requests, booked_for, find_ready_node_names
 from agent.core.scheduling.gangs import gang_name
 from agent.core.scheduling.pod_classification import find_pending_pods
-from agent.core.state.cluster import ClusterState, object_ref
-from agent.model.actions import BookedNode, OpenNodes
+from agent.core.state.cluster import ClusterState
+from agent.model.actions import BookedNode, OpenNodes, object_ref
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.names import PodKey
 from agent.model.plan import Placement

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 import msgspec
 
 from agent.core.scheduling.input_and_result import SchedulingResult
-from agent.core.state.cluster import ClusterState, object_ref
-from agent.model.actions import WriteBufferStatus
+from agent.core.state.cluster import ClusterState
+from agent.model.actions import WriteBufferStatus, object_ref
 from agent.model.capacity_buffers import BufferStatus, CapacityBuffer
 from agent.model.kubernetes import Condition, Placeholder, Pod
 from agent.model.names import PodKey

@@ -21,9 +21,9 @@ import msgspec
 from agent.core.provisioning.instance_types import with_dedicated_tenancy
 from agent.core.provisioning.node_templates import pool_labels
 from agent.core.scheduling.requirements import Requirements, type_labels
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.actions import WriteOverlayStatus
+from agent.model.actions import WriteOverlayStatus, object_ref
 from agent.model.catalog import InstanceTypeCatalog
 from agent.model.ec2 import CapacityType, InstanceType, Offering
 from agent.model.kubernetes import Condition, NodePool

@@ -23,8 +23,8 @@ from agent.core.provisioning.provisioning_requests import (
     find_ready_node_names,
 )
 from agent.core.scheduling.input_and_result import SchedulingResult
-from agent.core.state.cluster import ClusterState, object_ref
-from agent.model.actions import OpenNodes, WriteRequestStatus
+from agent.core.state.cluster import ClusterState
+from agent.model.actions import OpenNodes, WriteRequestStatus, object_ref
 from agent.model.kubernetes import Condition
 from agent.model.names import PodKey
 from agent.model.plan import Placement

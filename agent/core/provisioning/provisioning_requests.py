@@ -29,7 +29,8 @@ from agent.core.scheduling.gangs import gang_name
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
 from agent.core.scheduling.pod_classification import find_pending_pods, is_active, pods_launched_for
 from agent.core.scheduling.taints import UNSCHEDULABLE, awaits_taint_removal, booking_taint
-from agent.core.state.cluster import ClusterState, StateNode
+from agent.core.state.cluster import ClusterState
+from agent.core.state.state_nodes import StateNode, state_nodes_of
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodeClaim, Placeholder, Pod, Toleration
@@ -247,7 +248,7 @@ def find_ready_node_names(cluster: ClusterState) -> frozenset[str]:
     """Return the names of the nodes that have finished starting, are Ready and report no health problem."""
     unhealthy_names = {node.name for node in find_unhealthy_ready_nodes(cluster.snapshot)}
     ready_names = []
-    for state_node in cluster.state_nodes():
+    for state_node in state_nodes_of(cluster):
         node = state_node.node
         if node is None or node.ready != "True" or awaits_taint_removal(node, cluster.snapshot.now):
             continue

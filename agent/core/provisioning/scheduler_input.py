@@ -84,7 +84,7 @@ def _build_input(cluster: ClusterState, pods: Iterable[Pod]) -> SchedulingInput:
         excluded_pools=prepared_pods.excluded_pools,
         nodes=prepare_nodes(cluster, volume_limits),
         stand_in_claims=tuple(stand_in_claims(cluster)),
-        pending_deletions=cluster.pending_deletions,
+        pending_deletions=cluster.removals.pending_deletions,
         pools=snapshot.pools,
         protected_pools=_protected_pools(cluster),
         classes=snapshot.classes,

@@ -12,6 +12,7 @@ from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import CordonReason, cordon_reason_of
+from agent.core.state.replacement_progress import failed_replacements, is_disruption_cancelled
 from agent.model.kubernetes import Node, NodeClaim, Pod
 
 
@@ -71,7 +72,7 @@ def _nodes_to_drain(cluster: ClusterState) -> list[Node]:
                 nodes.append(node)
     nodes += cluster.workers_being_replaced()
     # Some nodes are retained although their NodeClaim is deleted, for example because they have data.
-    return [node for node in nodes if node.name not in cluster.retained_nodes]
+    return [node for node in nodes if node.name not in cluster.removals.retained_nodes]
 
 
 def _is_disruption_being_canceled(cluster: ClusterState, claim: NodeClaim) -> bool:
@@ -80,8 +81,8 @@ def _is_disruption_being_canceled(cluster: ClusterState, claim: NodeClaim) -> bo
     # that action is the cancellation.
     has_action_in_progress = claim.name in cluster.snapshot.busy
     if has_action_in_progress and claim.meta.deleted_at is None and claim.interruption is None:
-        return bool(cluster.failed_replacements(claim))
-    return cluster.is_disruption_cancelled(claim)
+        return bool(failed_replacements(cluster, claim))
+    return is_disruption_cancelled(cluster, claim)
 
 
 def standbys_beside_primary(cluster: ClusterState, node: Node) -> list[Pod]:

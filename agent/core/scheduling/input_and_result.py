@@ -11,7 +11,7 @@ from datetime import datetime
 
 import msgspec
 
-from agent.core.state.cluster import StateNode
+from agent.core.state.state_nodes import StateNode
 from agent.model.actions import Launch
 from agent.model.ec2 import CapacityError, InstanceType, NodeClass
 from agent.model.inputs.decision_settings import DecisionSettings

@@ -24,7 +24,6 @@ from agent import wire
 from agent.aws import errors as aws
 from agent.aws.create_fleet import FleetResponse
 from agent.aws.offerings_to_avoid import avoid_after_capacity_error
-from agent.core.state.cluster import object_ref
 from agent.daemon.act.effect_registry import EffectContext, effect
 from agent.daemon.act.launch_outcomes import as_pending_instance
 from agent.daemon.act.launching import ensure_template
@@ -34,6 +33,7 @@ from agent.kube import api_paths
 from agent.manifests import ParsedNodeClass
 from agent.model import actions as a
 from agent.model import names
+from agent.model.actions import object_ref
 from agent.model.baking.condition import BAKED_CONDITION
 from agent.model.baking.inventory import BakedImage
 from agent.model.baking.records import BakeRecord, read_bake_records

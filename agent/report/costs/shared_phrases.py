@@ -15,6 +15,7 @@ from agent.core.forecast.fixed_workers.keep_reasons import KeepCause
 from agent.core.forecast.fixed_workers.measured_usage import MIB, find_underestimated_pods
 from agent.core.forecast.fixed_workers.node_topology import certain_zone, zone_of
 from agent.core.state.cluster import ClusterState
+from agent.core.state.state_nodes import state_nodes_of
 from agent.model.reasons import pluralize
 from agent.report import status_document
 from agent.report.costs import effect_of_commitments_text
@@ -99,7 +100,7 @@ def describe_remaining_workers(report: CostReport, step: SavingStep) -> str:
     """Return a sentence that says how many workers remain after the step, and in how many zones."""
     snapshot = report.snapshot
     terminating: set[str] = set()
-    for state_node in ClusterState.of(snapshot).state_nodes():
+    for state_node in state_nodes_of(ClusterState.of(snapshot)):
         if state_node.claim and state_node.is_being_removed:
             terminating.update(state_node.names)
     remaining = report.workers_in_use - terminating - set(step.removal.nodes)

@@ -12,7 +12,8 @@ import msgspec
 
 from agent.core.explanations.instances_without_pods import describe_test_node
 from agent.core.scheduling.pod_classification import pods_launched_for
-from agent.core.state.cluster import ClusterState, replacement_names_of
+from agent.core.state.cluster import ClusterState
+from agent.core.state.replacement_progress import replacement_names_of
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import NodeClaim, Placeholder

@@ -32,8 +32,9 @@ from agent.core.lifecycle.startup_durations import FIRST_POD, measure_startup
 from agent.core.provisioning.provisioning_request_status import request_progress
 from agent.core.scheduling.offerings import price_of
 from agent.core.scheduling.pod_classification import is_reschedulable, pods_launched_for
-from agent.core.state.cluster import ClusterState, replacement_names_of
+from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import DELETED
+from agent.core.state.replacement_progress import replacement_names_of
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode
 from agent.model.commands import SWEEP_COMMAND

@@ -11,7 +11,7 @@ from agent.core.decide import decide
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.daemonsets import build_daemonset_pods
 from agent.core.scheduling.input_and_result import SchedulingInput
-from agent.core.state.cluster import StateNode
+from agent.core.state.state_nodes import StateNode
 from agent.core.verification import PlanInvalid, verify
 from agent.model import names
 from agent.model.actions import Launch

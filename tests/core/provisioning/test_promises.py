@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from agent.core.state.cluster import StateNode
+from agent.core.state.state_nodes import StateNode
 from agent.model import names
 from agent.model.ec2 import Offering
 from agent.model.kubernetes import NodeClaim, Pod, Taint, Toleration

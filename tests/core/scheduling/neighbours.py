@@ -5,7 +5,7 @@ from typing import Any
 
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
-from agent.core.state.cluster import StateNode
+from agent.core.state.state_nodes import StateNode
 from agent.model import names
 from agent.model.ec2 import InstanceType
 from agent.model.inputs.decision_settings import DecisionSettings

@@ -11,7 +11,7 @@ from agent.core.decide import decide
 from agent.core.provisioning.instance_types import MarketData, build_instance_types
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
-from agent.core.state.cluster import StateNode
+from agent.core.state.state_nodes import StateNode
 from agent.model import names
 from agent.model.actions import RecordLaunch
 from agent.model.ec2 import InstanceType, Subnet

@@ -7,10 +7,9 @@ import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from agent.core.state.cluster import object_ref
 from agent.kube import events
 from agent.model import names
-from agent.model.actions import DeletePod, EvictPod, ReturnPod
+from agent.model.actions import DeletePod, EvictPod, ReturnPod, object_ref
 from agent.model.kubernetes import Condition, Workload
 from agent.model.plan import Plan
 from agent.model.pod_changes import ChangedPod

@@ -23,8 +23,8 @@ from agent.core.scheduling.offerings import price_of
 from agent.core.scheduling.pod_classification import pods_launched_for
 from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind
-from agent.core.state.cluster import ClusterState, object_ref
-from agent.model.actions import DisruptNode
+from agent.core.state.cluster import ClusterState
+from agent.model.actions import DisruptNode, object_ref
 from agent.model.kubernetes import NodeClaim
 from agent.model.names import PodKey, PoolName
 from agent.model.reasons import Reason

@@ -19,8 +19,8 @@ from agent.core.disruption_blockers.rules.pod_rules import blocked_by_bare_pod, 
 from agent.core.scheduling.offerings import price_of
 from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind
-from agent.core.state.cluster import ClusterState, object_ref
-from agent.model.actions import DisruptNode
+from agent.core.state.cluster import ClusterState
+from agent.model.actions import DisruptNode, object_ref
 from agent.model.kubernetes import NodeClaim, NodePool
 from agent.model.reasons import Reason
 

@@ -14,7 +14,8 @@ from agent.core.scheduling.gangs import GANG_INCOMPLETE, gang_name, running_gang
 from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.backoffs import Backoffs
-from agent.core.state.cluster import ClusterState, replacement_names_of
+from agent.core.state.cluster import ClusterState
+from agent.core.state.replacement_progress import failed_replacements, replacement_names_of
 from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import Node, NodeClaim
 from agent.model.reasons import Reason
@@ -22,7 +23,7 @@ from agent.model.reasons import Reason
 
 def describe_failure(cluster: ClusterState, claim: NodeClaim) -> str:
     """Return what went wrong with the first failed replacement of the NodeClaim."""
-    failed_names = cluster.failed_replacements(claim)
+    failed_names = failed_replacements(cluster, claim)
     if not failed_names:
         return "it has no replacement"  # their names were never recorded
     name = failed_names[0]
@@ -47,7 +48,7 @@ def backoffs_after_failures(cluster: ClusterState, failed: Sequence[tuple[NodeCl
 
 def _is_failure_likely_to_repeat(cluster: ClusterState, old_claim: NodeClaim) -> bool:
     """Return whether a replacement has failed by itself, and not because of a crash or an edit to its pool."""
-    for name in cluster.failed_replacements(old_claim):
+    for name in failed_replacements(cluster, old_claim):
         replacement = cluster.claims_by_name.get(name)
         if replacement is None:
             continue  # it was never created, because the process that planned it died

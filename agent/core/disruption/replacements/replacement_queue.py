@@ -20,9 +20,15 @@ from agent.core.disruption_blockers.candidates import Candidate, as_candidate
 from agent.core.disruption_blockers.override_deadlines import DRAIN_LEAD_TIME
 from agent.core.disruption_blockers.shortened_drains import drain_deadline
 from agent.core.state.backoffs import Backoffs
-from agent.core.state.cluster import ClusterState, object_ref, replacement_names_of
+from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import NodeDisruption
-from agent.model.actions import DisruptNode, UndisruptNode
+from agent.core.state.replacement_progress import (
+    is_disruption_cancelled,
+    is_ready_to_take_over,
+    is_repair_vetoed,
+    replacement_names_of,
+)
+from agent.model.actions import DisruptNode, UndisruptNode, object_ref
 from agent.model.kubernetes import Node, NodeClaim
 from agent.model.names import PoolName
 from agent.model.reasons import Reason
@@ -53,11 +59,11 @@ def continue_disruptions(cluster: ClusterState) -> ReplacementProgress:
     replaced: list[_ReplacedNode] = []
     for claim, node in _nodes_to_examine(cluster):
         disruption = cluster.disruption_of(claim)
-        must_cancel = cluster.is_disruption_cancelled(claim)
+        must_cancel = is_disruption_cancelled(cluster, claim)
         if must_cancel and disruption is None:
             # A crash came between tainting the node and recording the disruption on its NodeClaim.
             cancellations.append(_cancel(claim, node, "is needed again, so it is not disrupted"))
-        elif must_cancel and cluster.is_repair_vetoed(claim):
+        elif must_cancel and is_repair_vetoed(cluster, claim):
             cancellations.append(_cancel(claim, node, "is not removed: it is annotated karpenter.sh/do-not-repair"))
         elif must_cancel:
             cancellations.append(_cancel(claim, node, f"is not removed: {describe_failure(cluster, claim)}"))
@@ -84,7 +90,7 @@ def _is_done_waiting(cluster: ClusterState, claim: NodeClaim, disruption: NodeDi
         return True
     # They all exist, because a missing one cancels the disruption.
     replacements = (cluster.claims_by_name[name] for name in replacement_names_of(claim))
-    return all(cluster.is_ready_to_take_over(replacement, claim) for replacement in replacements)
+    return all(is_ready_to_take_over(cluster, replacement, claim) for replacement in replacements)
 
 
 def _blockable_candidate(cluster: ClusterState, claim: NodeClaim, node: Node) -> Candidate | None:

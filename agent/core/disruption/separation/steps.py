@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.backoffs import Backoffs
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.actions import HandOverPod, Launch, SetMoveTaint
+from agent.model.actions import HandOverPod, Launch, SetMoveTaint, object_ref
 from agent.model.kubernetes import Node
 from agent.model.plan import Placement
 from agent.model.reasons import Reason

@@ -31,8 +31,8 @@ from agent.core.disruption_blockers.rules.pod_rules import (
 from agent.core.disruption_blockers.unmovable_pods import find_stranded_pod
 from agent.core.provisioning.provisioner import may_launch
 from agent.core.scheduling.eviction_rules import find_violated_pdb
-from agent.core.state.cluster import ClusterState, object_ref
-from agent.model.actions import DisruptNode
+from agent.core.state.cluster import ClusterState
+from agent.model.actions import DisruptNode, object_ref
 from agent.model.names import PoolName
 from agent.model.reasons import Reason, pluralize
 

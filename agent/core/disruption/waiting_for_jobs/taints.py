@@ -19,10 +19,9 @@ from agent.core.disruption.waiting_for_jobs.finishing_nodes import FinishingNode
 from agent.core.disruption_blockers.candidates import finishing_reason
 from agent.core.draining.delay_warnings import describe_unfinished_work
 from agent.core.provisioning.dedicated_job_nodes import has_job_node_taint
-from agent.core.state.cluster import object_ref
 from agent.core.state.disruption_policies import policy_of
 from agent.model import names
-from agent.model.actions import SetFinishing
+from agent.model.actions import SetFinishing, object_ref
 from agent.model.kubernetes import Node
 from agent.model.reasons import Reason, ReasonCode
 

@@ -17,8 +17,9 @@ from agent.core.lifecycle.nodeclaims import lost_tags_reason
 from agent.core.scheduling.do_not_disrupt import NODE_PROTECTIONS, find_protecting_annotation
 from agent.core.state import backoffs, node_health
 from agent.core.state.backoff_kinds import BackoffKind
-from agent.core.state.cluster import ClusterState, replacement_names_of
+from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import is_cordoned_by_other
+from agent.core.state.replacement_progress import is_ready_to_take_over, replacement_names_of
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim
 
@@ -88,7 +89,7 @@ def _have_replacements_become_ready(cluster: ClusterState, claim: NodeClaim) -> 
         return False
     for name in replacement_names:
         replacement = cluster.claims_by_name.get(name)
-        if replacement is None or not cluster.is_ready_to_take_over(replacement) or replacement.is_being_removed:
+        if replacement is None or not is_ready_to_take_over(cluster, replacement) or replacement.is_being_removed:
             return False
     return True
 

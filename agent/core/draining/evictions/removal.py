@@ -16,9 +16,8 @@ from agent.core.draining.evictions.returning_pods import (
 )
 from agent.core.scheduling.eviction_rules import protected_until
 from agent.core.scheduling.pod_classification import is_active
-from agent.core.state.cluster import object_ref
 from agent.core.state.node_disruptions import NodeDisruption
-from agent.model.actions import Action, DeletePod, EvictPod
+from agent.model.actions import Action, DeletePod, EvictPod, object_ref
 from agent.model.kubernetes import Pod
 from agent.model.reasons import Reason
 

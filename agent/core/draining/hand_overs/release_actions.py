@@ -8,8 +8,8 @@ from typing import Final
 
 from agent.core.draining.hand_over_obstacles import deployment_of
 from agent.core.draining.hand_overs.released_pods import split_replica_set_name
-from agent.core.state.cluster import ClusterState, object_ref
-from agent.model.actions import DeletePod, HandOverPod, ObjectRef, ReturnPod
+from agent.core.state.cluster import ClusterState
+from agent.model.actions import DeletePod, HandOverPod, ObjectRef, ReturnPod, object_ref
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName
 from agent.model.reasons import Reason

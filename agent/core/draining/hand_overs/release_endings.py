@@ -34,7 +34,9 @@ def end_releases(cluster: ClusterState) -> tuple[ReturnPod | DeletePod, ...]:
     draining_nodes = {
         node.name for disruption, node in cluster.disruptions() if disruption.drain_started_at is not None
     }
-    draining_nodes -= cluster.retained_nodes  # their NodeClaims are deleted, but they are retained without a drain
+    draining_nodes -= (
+        cluster.removals.retained_nodes
+    )  # their NodeClaims are deleted, but they are retained without a drain
 
     actions: list[ReturnPod | DeletePod] = []
     for pod in cluster.once(find_released_pods):

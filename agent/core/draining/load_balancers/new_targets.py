@@ -15,7 +15,9 @@ from agent.core.draining.load_balancers.targets import (
     reaction_time,
 )
 from agent.core.draining.workloads.service_endpoints import has_node_ports
-from agent.core.state.cluster import ClusterState, replacement_names_of
+from agent.core.state.cluster import ClusterState
+from agent.core.state.replacement_progress import replacement_names_of
+from agent.core.state.state_nodes import state_nodes_of
 
 
 def takeover_expected_at(cluster: ClusterState, drain: Drain) -> datetime | None:
@@ -36,7 +38,7 @@ def first_target_expected_at(cluster: ClusterState) -> datetime | None:
     """Return from when on load balancers should use some worker that is in service, or None if there is none."""
     out_of_service = cluster.once(nodes_out_of_service)
     expected_times: list[datetime] = []
-    for state_node in cluster.state_nodes():
+    for state_node in state_nodes_of(cluster):
         node = state_node.node
         claim = state_node.claim
         if node is None or node.name in out_of_service or cluster.is_control_plane(node):

@@ -18,10 +18,10 @@ from agent.core.draining.rollbacks.phases import ROLLBACK_ANNOTATIONS, Phase, ph
 from agent.core.draining.undoable_deletions import can_undo_deletion
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.state import node_health
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import is_cordoned_by_other
 from agent.model import names
-from agent.model.actions import Action, RelabelNode, StampClaim
+from agent.model.actions import Action, RelabelNode, StampClaim, object_ref
 from agent.model.commands import annotate
 from agent.model.kubernetes import Node, NodeClaim
 from agent.model.messages.quoting import shell_quote

@@ -14,11 +14,11 @@ from agent.core.draining.rollbacks.old_nodes import as_old_node
 from agent.core.draining.rollbacks.phases import MOVE_UNDONE, Phase, annotated_meta, phase_of
 from agent.core.draining.rollbacks.rollback_state import ReplicaRollback, RollbackState, current_rollbacks
 from agent.core.lifecycle.cordons import UNCHANGED, CordonRequest, CordonState
-from agent.core.state.cluster import ClusterState, nodes_by_name, object_ref
+from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.core.state.cordon_annotations import CordonReason, cordon_reason_of
 from agent.core.state.failing_pods import has_start_error
 from agent.model import names
-from agent.model.actions import Action, EvictPod
+from agent.model.actions import Action, EvictPod, object_ref
 from agent.model.kubernetes import Node
 from agent.model.messages.quoting import quote_output
 from agent.model.names import ClaimName

@@ -18,7 +18,7 @@ from agent.core.draining.workloads.volume_attachments import (
 )
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.scheduling.pod_classification import is_active
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import (
     Action,
@@ -26,6 +26,7 @@ from agent.model.actions import (
     DeleteNode,
     DeletePod,
     RemoveFinalizer,
+    object_ref,
 )
 from agent.model.ec2 import Instance
 from agent.model.kubernetes import Node, NodeClaim, Pod, Taint

@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from datetime import datetime
 
-from agent.core.state.cluster import object_ref
 from agent.core.state.node_disruptions import termination_deadline_of
 from agent.model.actions import (
     Action,
     SetCondition,
+    object_ref,
 )
 from agent.model.kubernetes import Condition, NodeClaim, Status, VolumeAttachment
 from agent.model.reasons import Reason

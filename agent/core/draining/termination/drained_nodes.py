@@ -19,10 +19,11 @@ from agent.core.draining.workloads.volume_attachments import (
 )
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.scheduling.pod_classification import is_active
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model.actions import (
     Action,
     TerminateMachine,
+    object_ref,
 )
 from agent.model.commands import terminate_instances
 from agent.model.ec2 import Instance

@@ -22,12 +22,13 @@ from agent.core.lifecycle.cordons import CordonRequest, CordonState, is_in_reque
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.scheduling.node_fit import pod_fits_node
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import is_cordoned_by_other
 from agent.core.state.disruption_times import parse_time_annotation
 from agent.model import names
 from agent.model.actions import (
     BeginTermination,
+    object_ref,
 )
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.reasons import Reason

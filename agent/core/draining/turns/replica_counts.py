@@ -24,6 +24,7 @@ from agent.core.draining.workloads.workload_recovery import WorkloadReplicas, is
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
+from agent.core.state.state_nodes import state_nodes_of
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 from agent.model.times import earliest_after
@@ -178,5 +179,5 @@ def _is_blocked_by_spread(cluster: ClusterState, drain: Drain, pod: Pod) -> bool
 
 def _remaining_domains(cluster: ClusterState, topology_key: str) -> set[str | None]:
     """Return the values that the label ``topology_key`` has on the nodes that are not being removed."""
-    remaining_nodes = (state_node.node for state_node in cluster.state_nodes() if not state_node.is_being_removed)
+    remaining_nodes = (state_node.node for state_node in state_nodes_of(cluster) if not state_node.is_being_removed)
     return {node.meta.labels.get(topology_key) for node in remaining_nodes if node is not None}

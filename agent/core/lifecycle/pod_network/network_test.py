@@ -27,10 +27,10 @@ from typing import Final, NamedTuple
 from agent.core.lifecycle.pod_network.nodes_to_test import needed_tests
 from agent.core.lifecycle.pod_network.probes import has_test_label, is_network_up, is_passing, probe_on
 from agent.core.lifecycle.uncordoning import MAX_STARTUP_CORDON
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.core.state.failing_pods import has_start_error
 from agent.model import names
-from agent.model.actions import RelabelNode
+from agent.model.actions import RelabelNode, object_ref
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.messages.quoting import shell_quote
 from agent.model.plan import Notice

@@ -16,9 +16,9 @@ from agent.core.lifecycle.pod_network_readiness import lacks_network, routes_due
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.lifecycle.starting_nodes.timeouts import await_network_step, await_network_test_step
 from agent.core.lifecycle.uncordoning import cordoned_until
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.actions import OpenNode
+from agent.model.actions import OpenNode, object_ref
 from agent.model.kubernetes import Node, NodeClaim, Taint
 from agent.model.reasons import Reason
 

@@ -16,8 +16,8 @@ from agent.core.provisioning.baking.blockers import (
 from agent.core.provisioning.baking.builder_offerings import MAX_BUILDER_PRICE, PricedOverride, builder_offerings
 from agent.core.provisioning.baking.cycle import BakingCycle
 from agent.core.provisioning.baking.image_test_offerings import POOL_AT_LIMIT, cheapest_launch
-from agent.core.state.cluster import object_ref
 from agent.model import actions, names
+from agent.model.actions import object_ref
 from agent.model.baking.bake_ids import format_bake_id
 from agent.model.baking.records import BakeRecord
 from agent.model.ec2 import FleetOverride, NodeClass

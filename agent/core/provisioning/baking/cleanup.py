@@ -12,8 +12,9 @@ from typing import Final
 from agent.core.lifecycle import image_bakes
 from agent.core.lifecycle.nodeclaim_launch import stored_launch_request_of
 from agent.core.provisioning.baking.cycle import BakingCycle
-from agent.core.state.cluster import ClusterState, object_ref
+from agent.core.state.cluster import ClusterState
 from agent.model import actions, names
+from agent.model.actions import object_ref
 from agent.model.reasons import Reason
 
 _DEREGISTER_AFTER: Final = timedelta(hours=1)

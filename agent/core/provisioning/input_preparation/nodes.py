@@ -13,14 +13,15 @@ from agent.core.draining.out_of_memory_pods import crowded_nodes
 from agent.core.lifecycle.pod_network_readiness import nodes_with_broken_network
 from agent.core.scheduling.taints import awaits_taint_removal, has_just_joined, is_about_to_be_removed
 from agent.core.scheduling.volume_limits import VolumeLimits
-from agent.core.state.cluster import ClusterState, StateNode
+from agent.core.state.cluster import ClusterState
+from agent.core.state.state_nodes import StateNode, state_nodes_of
 from agent.model.inputs.snapshot import Snapshot
 
 
 def prepare_nodes(cluster: ClusterState, volume_limits: VolumeLimits) -> tuple[StateNode, ...]:
     """Return copies of all nodes and NodeClaims, without startup taints and with their volume attachment limits."""
     starting_nodes = _starting_nodes(cluster.snapshot)
-    untainted_nodes = (_without_startup_taints(state_node, starting_nodes) for state_node in cluster.state_nodes())
+    untainted_nodes = (_without_startup_taints(state_node, starting_nodes) for state_node in state_nodes_of(cluster))
     return tuple(_with_volume_limits(cluster, state_node, volume_limits) for state_node in untainted_nodes)
 
 

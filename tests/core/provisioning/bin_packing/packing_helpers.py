@@ -3,7 +3,7 @@
 import msgspec
 
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
-from agent.core.state.cluster import StateNode
+from agent.core.state.state_nodes import StateNode
 from agent.model.actions import Launch
 from agent.model.kubernetes import NodeClaim
 from tests.build import meta
