@@ -1,7 +1,7 @@
 """Classifies pods in the ways that provisioning, disruption and draining must all agree on.
 
 * Does it need a node now? See ``find_pending_pods``.
-* Would it need another node if its own were removed? See ``is_reschedulable``, and then ``displaced_pods``.
+* Would it need another node if its own were removed? See ``is_reschedulable``, and then the module ``displaced_pods``.
 * How disruptive is its eviction? See ``eviction_cost``. Whether it may be evicted is in ``eviction_rules``.
 
 A *gang* is a group of pods that their scheduler starts all together or not at all. A pod is *tied to its node* if it

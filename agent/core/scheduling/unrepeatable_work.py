@@ -85,7 +85,8 @@ def _is_stuck(snapshot: Snapshot, pod: Pod) -> bool:
     if pod.phase != "Pending" or pod.started_at is None:
         return False
     # The phase is also Pending while an init container runs, and that container may be doing the work.
-    if pod.is_initializing and not pod.waiting:
+    is_init_container_running = pod.is_initializing and not pod.waiting
+    if is_init_container_running:
         return False
     return snapshot.now - pod.started_at >= POD_START_TIMEOUT
 

@@ -56,7 +56,7 @@ def grace_period_end_of(claim: NodeClaim) -> datetime | None:
     """Return the start of the drain plus terminationGracePeriod, which a repair caps. None if either is missing."""
     grace_seconds = claim.termination_grace_seconds
     if node_health.is_under_repair(claim):
-        limit_seconds = node_health.DEFAULT_REPAIR_POLICY.drain_timeout.seconds
+        limit_seconds = node_health.DEFAULT_REPAIR_POLICY.drain_timeout // timedelta(seconds=1)
         grace_seconds = limit_seconds if grace_seconds is None else min(grace_seconds, limit_seconds)
     began_at = drain_began_at(claim)
     if began_at is None or grace_seconds is None:

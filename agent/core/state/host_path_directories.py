@@ -49,7 +49,8 @@ def needs_directory_of(pod: Pod, node: Node, marks: DisposableAnnotations) -> bo
     """
     if not (node.is_fixed and pod.read_only_host_path) or marks.covers(pod):
         return False
-    # A finished pod matters only if something like a CronJob runs it again.
+    # A finished pod matters only if something like a CronJob runs it again. ``owner_of`` is the topmost owner,
+    # or the pod itself if it has none.
     return not pod.is_finished or marks.owner_of(pod).kind not in {"Job", "Pod"}
 
 
