@@ -1,7 +1,13 @@
 """Finds the replacement pods that Joinery still waits for, and says how long it waits.
 
 Between an eviction and the binding of the replacement pod, the capacity that this pod needs looks free. Other drains
-and consolidation must not take it. Evicting a controller's pods is called a *move*; see ``moves``.
+and consolidation must not take it.
+
+Evicting a controller's pods is a *move*. Pods that it creates from the move's ``start`` to its ``end`` are
+replacements. The end is far in the future while evictions go on, and afterward a few minutes past the last one.
+
+* A workload is *between pods* if an evicted pod is gone, and its replacement is not created yet.
+* A replacement is *unplanned* if its workload is between pods, or kube-scheduler has not tried to schedule it yet.
 """
 
 from collections.abc import Iterator
@@ -9,11 +15,12 @@ from datetime import datetime
 
 from agent.core.draining.drain_state import wait_timeout
 from agent.core.draining.workloads.moves import operator_timeout_at
-from agent.core.draining.workloads.workload_recovery import last_change
+from agent.core.draining.workloads.workload_recovery import WorkloadReplicas, last_change
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
+from agent.model.inputs.stored_state import MovePeriod
 from agent.model.kubernetes import Pod
 
 
@@ -22,16 +29,17 @@ def terminating_without_replacement(cluster: ClusterState) -> Iterator[Pod]:
 
     Plans must reserve capacity for them meanwhile. Such a pod can outlive its Node.
     """
-    for owner_uid, (_start, end) in cluster.snapshot.configmap.stored.recent_moves.items():
+    for owner_uid, move in cluster.snapshot.configmap.stored.recent_moves.items():
         replicas = replicas_of(cluster, owner_uid)
-        if not replicas.uncreated_replacements or end <= cluster.snapshot.now:
-            continue
-        for pod in replicas.pods:
-            if pod.node_name is None or pod.node_name in cluster.once(_nodes_not_being_removed):
-                continue
-            # A ReplicaSet replaces a pod as soon as that begins to terminate.
-            if not is_active(pod) and pod.owner_kind != "ReplicaSet" and needs_replacement_capacity(cluster, pod):
-                yield pod
+        if replicas.uncreated_replacements and cluster.snapshot.now < move.end:
+            yield from (pod for pod in replicas.pods if _is_replaced_once_gone(cluster, pod))
+
+
+def _is_replaced_once_gone(cluster: ClusterState, pod: Pod) -> bool:
+    was_on_removed_node = pod.node_name is not None and pod.node_name not in cluster.once(_nodes_not_being_removed)
+    is_ending = not is_active(pod)
+    is_replaced_early = pod.owner_kind == "ReplicaSet"  # as soon as the pod begins to terminate
+    return was_on_removed_node and is_ending and not is_replaced_early and needs_replacement_capacity(cluster, pod)
 
 
 def _nodes_not_being_removed(cluster: ClusterState) -> set[str]:
@@ -56,16 +64,17 @@ def find_unready_replacement(cluster: ClusterState) -> Pod | None:
     return None
 
 
-def unplanned_replacement_deadlines(cluster: ClusterState) -> dict[str, datetime]:
-    """Return until when to wait for replacement pods that are about to take capacity which still looks free.
+def unplanned_replacement_deadlines(cluster: ClusterState) -> dict[str | None, datetime]:
+    """Return until when to wait for unplanned replacements, by the node that a single replica was evicted from.
 
-    The key is the node that a single replica was evicted from. All other workloads share the key "". If several
-    workloads have the same key, the time is that of any one of them.
+    All other workloads have the key None. Of several times for one key any will do, because callers use it only to
+    schedule their next check, and the key stays until the last of these waits has ended.
     """
     records = cluster.snapshot.configmap.stored.replicas_before_drain
-    wait_until_by_node: dict[str, datetime] = {}
+    wait_until_by_node: dict[str | None, datetime] = {}
     for owner_uid, wait_until in _owners_with_unplanned_replacement(cluster):
-        old_node = records[owner_uid].node if owner_uid in records else ""
+        record = records.get(owner_uid)
+        old_node = record.node if record is not None and record.node else None
         wait_until_by_node[old_node] = wait_until
     return wait_until_by_node
 
@@ -84,20 +93,21 @@ def consolidation_paused_until(cluster: ClusterState) -> datetime | None:
 
 
 def _owners_with_unplanned_replacement(cluster: ClusterState) -> Iterator[tuple[str, datetime]]:
-    """Yield the UID of each controller that ``WorkloadReplicas.has_unplanned_replacement``, and when its wait ends.
-
-    The wait needs an end, because the pod may never come.
-    """
-    for owner_uid, (start, end) in cluster.snapshot.configmap.stored.recent_moves.items():
+    """Yield the UID of each controller whose unplanned replacement is still awaited, and when that wait ends."""
+    for owner_uid, move in cluster.snapshot.configmap.stored.recent_moves.items():
         replicas = replicas_of(cluster, owner_uid)
-        if not replicas.has_unplanned_replacement:
-            continue
-        if replicas.pods:
-            # While a drain is stuck, ``end`` stays far in the future. So count from the workload's last change too.
-            wait_until = min(end, last_change(replicas, start) + wait_timeout(cluster))
-        elif replicas.desired_count is None:
-            wait_until = operator_timeout_at(end)  # only its pods would show whether an operator wants any
-        else:
-            wait_until = end  # the controller is known to want a pod
-        if cluster.snapshot.now < wait_until:
-            yield owner_uid, wait_until
+        if replicas.has_unplanned_replacement:
+            wait_until = _wait_end(cluster, replicas, move)
+            if cluster.snapshot.now < wait_until:
+                yield owner_uid, wait_until
+
+
+def _wait_end(cluster: ClusterState, replicas: WorkloadReplicas, move: MovePeriod) -> datetime:
+    """Return when to give up on an unplanned replacement, which may never come."""
+    if replicas.pods:
+        # While a drain is stuck, the move's end stays far in the future. So count from the workload's last change too.
+        return min(move.end, last_change(replicas, move.start) + wait_timeout(cluster))
+    if replicas.desired_count is None:
+        # An operator's workload without pods may have been deleted, so it gets only a short time to show a new pod.
+        return operator_timeout_at(move.end)
+    return move.end  # the controller is known to want a pod
