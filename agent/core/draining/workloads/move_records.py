@@ -7,7 +7,7 @@ A controller has a record only while it is in ``StoredState.recent_moves``. Each
 
 * counted again, while the controller has Ready pods that are being moved;
 * otherwise reset to ``_MOVE_COMPLETE``, once the move's period has ended and no replacement is missing or not Ready;
-* otherwise kept as it is.
+* otherwise kept as it is, which leaves a move without a record if it has had none.
 """
 
 from collections.abc import Iterator, Mapping
@@ -27,6 +27,8 @@ from agent.model.kubernetes import Pod
 
 _MOVE_COMPLETE: Final = ReplicasBeforeDrain(replicas=0)
 """The record of a move that has no pods left to restore."""
+_KINDS_WITH_KNOWN_COUNT: Final = frozenset({"ReplicaSet", "StatefulSet"})
+"""Any other controller is an *operator*: only its pods show whether it wants any, so the wait for them is shorter."""
 
 
 def pods_being_moved(cluster: ClusterState) -> Iterator[tuple[Pod, datetime]]:
@@ -56,12 +58,12 @@ def ready_counts_before_moves(cluster: ClusterState, moves: Mapping[str, MovePer
     previous_records = cluster.snapshot.configmap.stored.replicas_before_drain
     leaving_by_owner = _leaving_ready_pods(cluster)
     records: dict[str, ReplicasBeforeDrain] = {}
-    for owner_uid, (_start, end) in moves.items():
+    for owner_uid, period in moves.items():
         replicas = replicas_of(cluster, owner_uid)
         previous = previous_records.get(owner_uid)
         if leaving := leaving_by_owner.get(owner_uid):
             records[owner_uid] = _record_during_drain(cluster, leaving, replicas.ready_by_owner[owner_uid], previous)
-        elif end <= cluster.snapshot.now and not replicas.lacks_replacement:
+        elif period.end <= cluster.snapshot.now and not replicas.lacks_replacement:
             records[owner_uid] = _MOVE_COMPLETE
         elif previous is not None:
             records[owner_uid] = previous
@@ -71,20 +73,32 @@ def ready_counts_before_moves(cluster: ClusterState, moves: Mapping[str, MovePer
 def _record_during_drain(
     cluster: ClusterState, leaving: list[Pod], ready_now: int, previous: ReplicasBeforeDrain | None
 ) -> ReplicasBeforeDrain:
-    """Return the record for a controller that still has the Ready pods ``leaving`` on nodes that are being drained."""
+    """Return the record for a controller that still has the Ready pods ``leaving`` on nodes that are being drained.
+
+    A terminating pod can still be Ready. ``leaving`` includes such pods, and ``ready_now`` does not count them.
+    """
     if previous is not None and not is_move_complete(previous):
         ready_count = max(ready_now, previous.replicas)  # it may have been scaled up during a long drain
     else:
         # The daemon may have crashed just after an eviction, before it stored the record.
-        already_evicted = sum(not is_active(pod) for pod in leaving)
-        ready_count = ready_now + already_evicted
+        terminating_count = sum(not is_active(pod) for pod in leaving)
+        ready_count = ready_now + terminating_count
 
-    # A single replica can be rolled back to its old node if its replacement fails. That does not apply to a pod for
-    # which Joinery provides no capacity, such as an expendable one, whose replacement may never run.
-    pod = leaving[0]  # all have the same controller, and the node is recorded only for a single replica
-    can_roll_back = ready_count == 1 and needs_replacement_capacity(cluster, pod) and not pod.gang
-    old_node = (pod.node_name or "") if can_roll_back else ""
-    return ReplicasBeforeDrain(ready_count, old_node, is_operator=pod.owner_kind not in {"ReplicaSet", "StatefulSet"})
+    pod = leaving[0]  # all have the same controller
+    return ReplicasBeforeDrain(
+        replicas=ready_count,
+        node=_node_for_rollback(cluster, pod) if ready_count == 1 else "",
+        is_operator=pod.owner_kind not in _KINDS_WITH_KNOWN_COUNT,
+    )
+
+
+def _node_for_rollback(cluster: ClusterState, single_replica: Pod) -> str:
+    """Return the node to which the pod can return if its replacement fails, or "" if it is never rolled back."""
+    if not needs_replacement_capacity(cluster, single_replica):
+        return ""  # Joinery provides no capacity for it, as for an expendable pod, so its replacement may never run
+    if single_replica.gang:
+        return ""  # the pods of a gang start only together
+    return single_replica.node_name or ""
 
 
 def _leaving_ready_pods(cluster: ClusterState) -> dict[str, list[Pod]]:
