@@ -15,7 +15,7 @@ from typing import Final
 from agent.core.draining.drain_state import Drain
 from agent.core.draining.drain_steps import DrainPlanner
 from agent.core.draining.load_balancers import exclusion
-from agent.core.draining.workloads.longhorn_replicas import may_have_last_replica
+from agent.core.draining.workloads.longhorn_replicas import is_protected_with_data
 from agent.core.state.cluster import ClusterState
 from agent.model.names import NodeName
 
@@ -51,7 +51,9 @@ def _waits_only_for_longhorn(cluster: ClusterState, drain: Drain) -> bool:
     if drain.pods_to_move or drain.finishing_pods:
         return False
     # A partly retained node is kept for its data anyway.
-    if drain.node.name in cluster.removals.partly_retained_nodes or not may_have_last_replica(cluster, drain.node.name):
+    if drain.node.name in cluster.removals.partly_retained_nodes or not is_protected_with_data(
+        cluster, drain.node.name
+    ):
         return False
     # A node that stays in its load balancers still waits for more than Longhorn.
     return exclusion.exclusion_blocker(cluster, drain) is None

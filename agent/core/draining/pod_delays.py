@@ -19,7 +19,7 @@ from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.evictions.removal import deletion_requested_at
 from agent.core.draining.evictions.returning_pods import arrived_during_drain, tolerates_drain_taint
 from agent.core.draining.single_replica_overlap import why_eviction_is_unsafe
-from agent.core.draining.workloads import longhorn_replicas
+from agent.core.draining.workloads import longhorn_replicas, longhorn_volumes
 from agent.core.draining.workloads.downtime_causes import belongs_to_operator
 from agent.core.scheduling.do_not_disrupt import find_pod_protection
 from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction, pods_selected_by_pdb, protected_until
@@ -124,13 +124,13 @@ def _longhorn_blocker(cluster: ClusterState, drain: Drain, pods_to_evict: Sequen
     is_deleted_by_user = node.meta.deleted_at is not None or drain.disruption.reason.code == DELETED
     if is_deleted_by_user and is_annotated_disposable(node.meta):
         return None  # the user has marked the node's data as disposable
-    if not longhorn_replicas.may_have_last_replica(cluster, node.name):
+    if not longhorn_replicas.is_protected_with_data(cluster, node.name):
         return None
 
     message = longhorn_replicas.describe_last_replica(cluster, node.name)
     if not message:
-        # ``may_have_last_replica`` needs a volume at risk or a PDB. Such a volume has a message, so there is a PDB.
-        pdb = longhorn_replicas.instance_manager_pdbs(cluster, node.name)[0]
+        # ``is_protected_with_data`` needs a volume at risk or a PDB. Such a volume has a message, so there is a PDB.
+        pdb = longhorn_volumes.instance_manager_pdbs(cluster, node.name)[0]
         message = (
             f"Longhorn has not deleted its PodDisruptionBudget {pdb.key}; "
             "check the node's replicas and attached volumes in Longhorn"
@@ -139,7 +139,7 @@ def _longhorn_blocker(cluster: ClusterState, drain: Drain, pods_to_evict: Sequen
         message += f"; or mark its data as disposable: {mark_node_disposable(node.name)}"
 
     # If a volume has a single replica, waiting for a rebuild is in vain, so warn sooner.
-    if longhorn_replicas.has_single_replica(cluster, node.name):
+    if longhorn_volumes.has_single_replica(cluster, node.name):
         return DrainBlocker(message, overdue_at=drain.began_at + wait_timeout(cluster))
     return DrainBlocker(message, overdue_at=drain.began_at + longhorn_replicas.REBUILD_TIMEOUT)
 

@@ -88,4 +88,4 @@ def _must_emptied_node_wait(cluster: ClusterState, drain: Drain) -> bool:
 def _has_stuck_longhorn_replica(cluster: ClusterState, drain: Drain) -> bool:
     """Return whether Longhorn has had its time to rebuild a replica elsewhere, so that only the user can move it."""
     is_rebuild_overdue = cluster.snapshot.now >= drain.began_at + longhorn_replicas.REBUILD_TIMEOUT
-    return is_rebuild_overdue and longhorn_replicas.may_have_last_replica(cluster, drain.node.name)
+    return is_rebuild_overdue and longhorn_replicas.is_protected_with_data(cluster, drain.node.name)

@@ -5,7 +5,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from agent.core.draining.workloads import longhorn_replicas
+from agent.core.draining.workloads import longhorn_replicas, longhorn_volumes
 from agent.core.state.cluster import ClusterState
 from agent.model.volumes import AttachLimits, PersistentVolume
 from agent.wire import longhorn
@@ -13,7 +13,7 @@ from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import own, world
 
 THEN = "2026-01-01T00:00:00Z"
-DRIVER = longhorn_replicas.DRIVER
+DRIVER = longhorn_volumes.DRIVER
 
 
 def replica(one, metadata=None, **fields):

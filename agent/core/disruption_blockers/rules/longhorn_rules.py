@@ -24,7 +24,7 @@ from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocke
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.rules.pod_rules import pdb_blocker_of
 from agent.core.disruption_blockers.switchovers import failed_switchover_of
-from agent.core.draining.workloads import longhorn_replicas
+from agent.core.draining.workloads import longhorn_replicas, longhorn_volumes
 from agent.core.scheduling.eviction_rules import pdb_selects
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
@@ -74,7 +74,7 @@ def blocked_by_missing_instance_manager(cluster: ClusterState, candidate: Candid
     That happens after an outage of the node. There is then no pod whose eviction could be rejected to protect the data.
     During the outage, the pod is still listed, so ``blocked_by_node_pod`` applies instead, and allows a switchover.
     """
-    for pdb in longhorn_replicas.instance_manager_pdbs(cluster, candidate.node.name):
+    for pdb in longhorn_volumes.instance_manager_pdbs(cluster, candidate.node.name):
         if pdb.disruptions_allowed:
             continue
         if not any(pdb_selects(pdb, pod) for pod in _running_pods(cluster, candidate.node)):
@@ -109,9 +109,9 @@ def is_left_to_drain(
         return False  # Joinery cannot read Longhorn's replicas, and no drain changes that
     # Longhorn does not copy a volume's only replica, so the node might have to stay after its pods were evicted.
     # Consolidation is not worth that risk.
-    if policy_of(reason).is_consolidation and longhorn_replicas.has_single_replica(cluster, node_name):
+    if policy_of(reason).is_consolidation and longhorn_volumes.has_single_replica(cluster, node_name):
         return False
-    if longhorn_replicas.would_rebuild_all_replicas(cluster, node_name):
+    if longhorn_volumes.would_rebuild_all_replicas(cluster, node_name):
         return True  # the blocker is sure to end
     # Longhorn keeps its PDB while a volume is attached, so a cordon alone could not show whether the blocker would end.
-    return longhorn_replicas.has_attached_volume(cluster, candidate.pods)
+    return longhorn_volumes.has_attached_volume(cluster, candidate.pods)

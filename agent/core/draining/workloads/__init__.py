@@ -7,8 +7,9 @@ Drains use this to pace evictions, and ``disruption_blockers`` to decide whether
   ``replica_roles`` and ``tied_pods`` answer questions about one pod.
   ``move_records`` stores what evictions have to restore, and ``awaited_replacements`` says how long to wait for it.
   ``service_endpoints`` says when a new pod receives traffic.
-* Data: start with ``pod_storage``, which says where a pod keeps its data. ``longhorn_replicas`` covers Longhorn, and
-  ``accepted_data_loss`` the nodes whose data the user has agreed to lose.
+* Data: start with ``pod_storage``, which says where a pod keeps its data.
+  ``longhorn_volumes`` lists Longhorn's volumes, and ``longhorn_replicas`` finds the nodes with their last replicas.
+  ``accepted_data_loss`` finds the nodes whose data the user has agreed to lose.
   ``volume_attachments`` finds the volumes that a drained node still has.
 * Records and warnings about data: ``local_data_tracking``, ``lost_data`` and ``read_directories``.
 * Advice: ``downtime_causes`` lists why a pod cannot be moved safely, and ``suggested_edits`` what the user can change.
