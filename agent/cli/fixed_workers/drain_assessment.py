@@ -16,7 +16,8 @@ from agent.aws.price_table import bundled_price_table
 from agent.cli.fixed_workers.full_node_taint_status import wait_for_full_node_taints, with_taint_status
 from agent.cli.fixed_workers.instances_and_usage import measure_cluster_usage
 from agent.cli.printing import print_messages
-from agent.core.draining.workloads.pod_storage import has_guessed_data, mark_disposable_command
+from agent.core.draining.workloads.disposable_pods import mark_disposable_command
+from agent.core.draining.workloads.pod_storage import has_pod_or_host_data
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from agent.core.forecast.fixed_workers.memory_check import find_pods_that_could_overfill
 from agent.core.forecast.fixed_workers.replacement_forecast import ReplacementForecast, forecast_replacement
@@ -132,7 +133,7 @@ def _with_all_disposable_commands(
     """
     step_by_command: dict[str, Instruction] = {}
     for pod in cluster.pods_by_node.get(node_name, ()):
-        if has_guessed_data(cluster, pod):
+        if has_pod_or_host_data(cluster, pod):
             steps = split_into_instructions(str(mark_disposable_command(cluster, pod)))
             step_by_command.update({step.command: step for step in steps if step.command})
 

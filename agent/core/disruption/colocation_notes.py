@@ -28,7 +28,7 @@ from agent.core.disruption_blockers.separation_blockers import (
 from agent.core.disruption_blockers.serving_workers import has_two_serving_workers, is_ready_and_not_disrupted
 from agent.core.disruption_blockers.unmovable_pods import pinned_host
 from agent.core.draining.single_replica_blockers import services_with_users
-from agent.core.draining.workloads.pod_storage import has_data_to_lose
+from agent.core.draining.workloads.pod_storage import loses_data_on_eviction
 from agent.core.draining.workloads.tied_pods import why_tied_together
 from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.scheduling.pod_classification import local_volumes_of
@@ -132,7 +132,7 @@ def _is_tied_to_node(cluster: ClusterState, pod: Pod) -> bool:
 
 def _spread_advice(cluster: ClusterState, replicas: ColocatedReplicas, service: Service) -> str:
     """Return the advice to require a topology spread, with its side effects and, if possible, a command."""
-    has_data = any(has_data_to_lose(cluster, pod) for pod in replicas.pods)
+    has_data = any(loses_data_on_eviction(cluster, pod) for pod in replicas.pods)
     restart = "restarts the pods and loses their data" if has_data else "restarts the pods"
     # `_spread_command` sets maxSkew for the present number of replicas, so each further one may need its own node.
     cost = "may add a node to the bill, or several if the workload scales up"

@@ -11,7 +11,8 @@ from typing import Final
 
 from agent.core.disruption_blockers.blocker import DisruptionBlocker
 from agent.core.disruption_blockers.data_blockers import find_data_blocker
-from agent.core.draining.workloads.pod_storage import has_guessed_data, mark_disposable_commands
+from agent.core.draining.workloads.disposable_pods import mark_disposable_commands
+from agent.core.draining.workloads.pod_storage import has_pod_or_host_data
 from agent.core.scheduling.do_not_disrupt import NODE_PROTECTIONS, find_protecting_annotation
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
@@ -77,7 +78,7 @@ def _message(
     suspected_pods: list[Pod] = []
     for claim in claims:
         pods = cluster.pods_by_node.get(NodeName(claim.node_name or ""), ())
-        suspected_pods += [pod for pod in pods if has_guessed_data(cluster, pod)]
+        suspected_pods += [pod for pod in pods if has_pod_or_host_data(cluster, pod)]
     if suspected_pods:
         parts += _describe_suspected_data(cluster, pool, suspected_pods)
 

@@ -22,7 +22,7 @@ from agent.core.draining.load_balancers import exclusion
 from agent.core.draining.load_balancers.targets import is_excluded
 from agent.core.draining.single_replica_overlap import why_eviction_is_unsafe
 from agent.core.draining.suspended_drains import is_drain_suspended, suspend_drain_step
-from agent.core.draining.workloads.pod_storage import has_data_to_lose
+from agent.core.draining.workloads.pod_storage import loses_data_on_eviction
 from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node
 from agent.core.lifecycle.cordons import CordonRequest, CordonState, is_in_requested_state, request_uncordon
 from agent.core.lifecycle.reconcile_results import ReconcileResult
@@ -147,7 +147,7 @@ def _pending_pod_with_data(cluster: ClusterState, node: Node) -> Pod | None:
 
 def _eviction_would_lose_data(cluster: ClusterState, node: Node, pod: Pod) -> bool:
     """Return whether a running pod has data here: in a hostPath directory, memory, an emptyDir or a local volume."""
-    if has_host_path_data(pod, cluster.disposable) or has_data_to_lose(cluster, pod):
+    if has_host_path_data(pod, cluster.disposable) or loses_data_on_eviction(cluster, pod):
         return True
     return any(volume.is_claimed_by(pod) for volume in cluster.local_volumes.get(node.name, ()))
 

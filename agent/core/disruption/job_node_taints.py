@@ -15,7 +15,7 @@ from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.rules.data_rules import blocked_by_data_on_disks
 from agent.core.disruption_blockers.rules.node_rules import blocked_by_annotation
 from agent.core.draining.single_replica_blockers import is_only_replica
-from agent.core.draining.workloads.pod_storage import has_persistent_pvc
+from agent.core.draining.workloads.pod_volume_claims import has_persistent_pvc
 from agent.core.provisioning.dedicated_job_nodes import has_job_node_taint
 from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.scheduling.unrepeatable_work import may_never_finish

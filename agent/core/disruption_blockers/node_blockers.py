@@ -18,7 +18,8 @@ from agent.core.disruption_blockers.override_deadlines import blocker_override_d
 from agent.core.disruption_blockers.rules.longhorn_rules import (
     is_left_to_drain,
 )
-from agent.core.draining.workloads.pod_storage import as_disposable, has_guessed_data
+from agent.core.draining.workloads.disposable_pods import as_disposable
+from agent.core.draining.workloads.pod_storage import has_pod_or_host_data
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import policy_of
 from agent.model.reasons import ReasonCode
@@ -73,7 +74,7 @@ def _blocker_once_data_is_disposable(
 
     For reasons other than consolidation, only other data is reported.
     """
-    pods = tuple(as_disposable(pod) if has_guessed_data(cluster, pod) else pod for pod in candidate.pods)
+    pods = tuple(as_disposable(pod) if has_pod_or_host_data(cluster, pod) else pod for pod in candidate.pods)
     disposable_candidate = replace(candidate, pods=pods)
     for rule in pod_rules_for(reason):
         blocker = rule.find(cluster, disposable_candidate)

@@ -12,8 +12,9 @@ from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from typing import Final
 
+from agent.core.draining.workloads.disposable_pods import always_allows_hand_over, is_disposable
 from agent.core.draining.workloads.downtime_causes import PDB_CAUSES, DowntimeCause, find_pdb_cause
-from agent.core.draining.workloads.pod_storage import always_allows_hand_over, is_disposable, sign_of_data
+from agent.core.draining.workloads.pod_storage import sign_of_data
 from agent.core.draining.workloads.replica_roles import is_only_replica_wanted
 from agent.core.draining.workloads.service_endpoints import services_of
 from agent.core.draining.workloads.suggested_edits import SuggestedEdit, SuggestedFix

@@ -5,7 +5,8 @@ from collections.abc import Iterable
 import msgspec
 
 from agent.core.disruption.effects_on_pods import DRIFT, WorkloadName, predict_move_effect, workload_name
-from agent.core.draining.workloads.pod_storage import has_data_to_lose, mark_disposable_commands, sign_of_data
+from agent.core.draining.workloads.disposable_pods import mark_disposable_commands
+from agent.core.draining.workloads.pod_storage import loses_data_on_eviction, sign_of_data
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Meta, NodeClaim, NodePool, Pod
 
@@ -35,7 +36,7 @@ def workloads_losing_data(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[W
     """Return the workloads of these pods that would lose data if the node were removed, sorted."""
     by_workload: dict[WorkloadName, WorkloadImpact] = {}
     for pod in pods:
-        if has_data_to_lose(cluster, pod):
+        if loses_data_on_eviction(cluster, pod):
             workload = workload_name(cluster, pod)
             message = (
                 f"it has {sign_of_data(cluster, pod)}; to allow the loss of this data: "

@@ -19,13 +19,9 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from agent.core.draining.workloads.pod_storage import (
-    as_disposable,
-    has_guessed_data,
-    mark_disposable_command,
-    pvc_served_by,
-    sign_of_data,
-)
+from agent.core.draining.workloads.disposable_pods import as_disposable, mark_disposable_command
+from agent.core.draining.workloads.pod_storage import has_pod_or_host_data, sign_of_data
+from agent.core.draining.workloads.pod_volume_claims import pvc_served_by
 from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.forecast.fixed_workers.edited_cluster import EditedCluster
 from agent.core.forecast.fixed_workers.keep_reasons import why_never_removable
@@ -139,9 +135,9 @@ def _pods_with_suspected_data(cluster: ClusterState) -> list[Pod]:
     """Return the scheduled pods that seem to have data, and are not marked as disposable."""
     pods = []
     for pod in cluster.snapshot.pods:
-        # On a fixed worker, the hostPath directory of any pod blocks the removal, which ``has_guessed_data`` omits.
+        # On a fixed worker, the hostPath directory of any pod blocks the removal, which ``has_pod_or_host_data`` omits.
         has_host_directory = bool(pod.host_folder) and not pod.is_tied_to_node and not cluster.disposable.covers(pod)
-        if not has_host_directory and not has_guessed_data(cluster, pod):
+        if not has_host_directory and not has_pod_or_host_data(cluster, pod):
             continue
         # A pod that serves a PVC by NFS from its own files has data for certain.
         if pod.node_name is not None and not pvc_served_by(cluster, pod):

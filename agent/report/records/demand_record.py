@@ -26,12 +26,9 @@ import msgspec
 
 from agent.core.draining import hand_over_obstacles
 from agent.core.draining.single_replica_blockers import services_with_users
-from agent.core.draining.workloads.pod_storage import (
-    always_allows_hand_over,
-    has_persistent_pvc,
-    is_disposable,
-    sign_of_data,
-)
+from agent.core.draining.workloads.disposable_pods import always_allows_hand_over, is_disposable
+from agent.core.draining.workloads.pod_storage import sign_of_data
+from agent.core.draining.workloads.pod_volume_claims import has_persistent_pvc
 from agent.core.draining.workloads.workload_replicas import workload_of
 from agent.core.forecast.history_replay.replay import PodLifetime
 from agent.core.forecast.history_replay.start_times import RecordedStart, StartTimes

@@ -16,12 +16,12 @@ from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocke
 from agent.core.disruption_blockers.candidates import Candidate, all_pods_of
 from agent.core.disruption_blockers.unmovable_pods import pinned_pods
 from agent.core.draining import single_replica_overlap
+from agent.core.draining.workloads.disposable_pods import mark_disposable_commands
 from agent.core.draining.workloads.downtime_causes import DowntimeCause
 from agent.core.draining.workloads.pod_storage import (
     DataLocation,
     data_location_of,
-    has_data_to_lose,
-    mark_disposable_commands,
+    loses_data_on_eviction,
     sign_of_data,
 )
 from agent.core.scheduling.pod_classification import local_volumes_of
@@ -75,14 +75,14 @@ def blocked_by_pod_data(cluster: ClusterState, candidate: Candidate) -> Disrupti
 
 def pod_data_cause(cluster: ClusterState, pod: Pod) -> DowntimeCause | None:
     """Return where the pod has data to lose: ``EMPTY_DIR``, ``DATA_STORE`` for its memory, or None if it has none."""
-    if not has_data_to_lose(cluster, pod):
+    if not loses_data_on_eviction(cluster, pod):
         return None
     is_in_empty_dir = data_location_of(cluster, pod) is DataLocation.EMPTY_DIR
     return DowntimeCause.EMPTY_DIR if is_in_empty_dir else DowntimeCause.DATA_STORE
 
 
 def _pods_with_data(cluster: ClusterState, node_name: NodeName) -> list[Pod]:
-    return [pod for pod in cluster.pods_by_node.get(node_name, ()) if has_data_to_lose(cluster, pod)]
+    return [pod for pod in cluster.pods_by_node.get(node_name, ()) if loses_data_on_eviction(cluster, pod)]
 
 
 def blocked_by_volume_in_use(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:

@@ -7,7 +7,8 @@ Drains use this to pace evictions, and ``disruption_blockers`` to decide whether
   ``replica_roles`` and ``tied_pods`` answer questions about one pod.
   ``move_records`` stores what evictions have to restore, and ``awaited_replacements`` says how long to wait for it.
   ``service_endpoints`` says when a new pod receives traffic.
-* Data: start with ``pod_storage``, which says where a pod keeps its data.
+* Data: start with ``pod_storage``, which says where a pod keeps its data. It builds on ``pod_volume_claims`` and
+  ``disposable_pods``.
   ``longhorn_volumes`` lists Longhorn's volumes, and ``longhorn_replicas`` finds the nodes with their last replicas.
   ``accepted_data_loss`` finds the nodes whose data the user has agreed to lose.
   ``volume_attachments`` finds the volumes that a drained node still has.

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from agent.core.draining.workloads.pod_storage import has_data_to_lose
+from agent.core.draining.workloads.pod_storage import loses_data_on_eviction
 from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.core.forecast.fixed_workers.keep_reasons import why_never_removable
@@ -60,7 +60,7 @@ def find_editable_workloads(cluster: ClusterState) -> dict[str, Workload]:
     workloads = cluster.snapshot.workloads
     uids_with_data: set[str] = set()
     for pod in cluster.bound_pods:
-        if has_data_to_lose(cluster, pod):
+        if loses_data_on_eviction(cluster, pod):
             owner = topmost_owner(pod, workloads)
             if owner is not None:
                 uids_with_data.add(owner.meta.uid)

@@ -12,13 +12,10 @@ from typing import Final
 from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.draining.eviction_order import CRITICAL_PRIORITY_CLASSES
 from agent.core.draining.fixed_workers import is_drained_fixed_worker
+from agent.core.draining.workloads.disposable_pods import mark_disposable_commands
 from agent.core.draining.workloads.lost_data import describe_data_left_behind
-from agent.core.draining.workloads.pod_storage import (
-    has_data_to_lose,
-    mark_disposable_commands,
-    pvc_served_by,
-    sign_of_data,
-)
+from agent.core.draining.workloads.pod_storage import loses_data_on_eviction, sign_of_data
+from agent.core.draining.workloads.pod_volume_claims import pvc_served_by
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts
 from agent.core.forecast.fixed_workers.replacement_blockers import unmovable_pods
 from agent.core.scheduling.node_fit import pod_fits_node
@@ -126,7 +123,7 @@ def _describe_data(cluster: ClusterState, node: Node) -> str:
             is_host_path = bool(volume.directory)
             return f"{volume.description}; {volume.advice}" if is_host_path else volume.description
     for pod in cluster.pods_by_node.get(node.name, ()):
-        if has_data_to_lose(cluster, pod):
+        if loses_data_on_eviction(cluster, pod):
             evidence = sign_of_data(cluster, pod)
             location = evidence if pod.empty_dir else f"its memory or its container (it has {evidence})"
             is_guess = not pvc_served_by(cluster, pod)
