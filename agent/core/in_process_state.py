@@ -12,7 +12,7 @@ from datetime import timedelta
 
 import msgspec
 
-from agent.core.draining.workloads.lost_data import last_nodes_of_writers
+from agent.core.draining.workloads.data_left_behind import last_nodes_of_writers
 from agent.core.lifecycle.failed_launches import detect_failed_launch
 from agent.core.lifecycle.image_bakes import shorten_quota_errors
 from agent.core.lifecycle.nodeclaim_launch import EC2_VISIBILITY_DELAY, stored_launch_request_of

@@ -17,7 +17,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from agent.core.draining.workloads.lost_data import with_lost_data
+from agent.core.draining.workloads.data_left_behind import backoffs_with_departures
+from agent.core.draining.workloads.lost_data import backoffs_with_losses
 from agent.core.draining.workloads.read_directories import with_missing_directories
 from agent.core.lifecycle.failed_joins import with_failed_joins
 from agent.core.lifecycle.failing_pools import with_failing_pools
@@ -57,7 +58,8 @@ def with_updated_backoffs(cluster: ClusterState) -> ClusterState:
     updated = with_failing_pools(cluster, updated)
     updated = with_early_ends(cluster, updated)
     updated = with_unexpected_daemonsets(cluster, updated)
-    updated = with_lost_data(cluster, updated)
+    updated = backoffs_with_losses(cluster, updated)
+    updated = backoffs_with_departures(cluster, updated)
     updated = with_missing_directories(cluster, updated)
     snapshot = backoffs.with_backoffs(cluster.snapshot, updated)
 

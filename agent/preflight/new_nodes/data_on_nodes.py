@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from agent import wire
-from agent.core.draining.workloads.lost_data import nodes_with_data_left_behind
+from agent.core.draining.workloads.data_left_behind import nodes_with_data_left_behind
 from agent.core.provisioning.nodepool_fit import may_run_in
 from agent.core.state.host_path_directories import has_host_path_data
 from agent.core.state.local_volumes import NODE_STORAGE

@@ -12,8 +12,8 @@ from typing import Final
 from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.draining.eviction_order import CRITICAL_PRIORITY_CLASSES
 from agent.core.draining.fixed_workers import is_drained_fixed_worker
+from agent.core.draining.workloads.data_left_behind import describe_data_left_behind
 from agent.core.draining.workloads.disposable_pods import mark_disposable_commands
-from agent.core.draining.workloads.lost_data import describe_data_left_behind
 from agent.core.draining.workloads.pod_storage import loses_data_on_eviction, sign_of_data
 from agent.core.draining.workloads.pod_volume_claims import pvc_served_by
 from agent.core.forecast.fixed_workers.fixed_worker_facts import FixedWorkerFacts

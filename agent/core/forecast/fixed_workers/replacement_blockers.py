@@ -11,7 +11,7 @@ from agent.core.disruption_blockers.candidates import as_candidate
 from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.disruption_blockers.rules.target_node_rules import blocked_by_load_balancer_reach
 from agent.core.draining.evictions.awaited_pods import must_stop_before_termination
-from agent.core.draining.workloads.lost_data import describe_data_left_behind
+from agent.core.draining.workloads.data_left_behind import describe_data_left_behind
 from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node
 from agent.core.scheduling.do_not_disrupt import POD_PROTECTIONS, find_protecting_annotation, is_annotated_safe_to_evict
 from agent.core.scheduling.eviction_rules import find_pdbs_of, may_be_evicted
