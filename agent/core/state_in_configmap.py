@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from agent.core.draining.workloads.data_left_behind import backoffs_with_departures
 from agent.core.draining.workloads.lost_data import backoffs_with_losses
-from agent.core.draining.workloads.read_directories import with_missing_directories
+from agent.core.draining.workloads.read_directories import backoffs_with_directory_records
 from agent.core.lifecycle.failed_joins import with_failed_joins
 from agent.core.lifecycle.failing_pools import with_failing_pools
 from agent.core.lifecycle.launch_backoff.early_ends import updated_backoffs
@@ -60,7 +60,7 @@ def with_updated_backoffs(cluster: ClusterState) -> ClusterState:
     updated = with_unexpected_daemonsets(cluster, updated)
     updated = backoffs_with_losses(cluster, updated)
     updated = backoffs_with_departures(cluster, updated)
-    updated = with_missing_directories(cluster, updated)
+    updated = backoffs_with_directory_records(cluster, updated)
     snapshot = backoffs.with_backoffs(cluster.snapshot, updated)
 
     rejections = backoffs.of_kind(updated, BackoffKind.SCHEDULER_REFUSES)

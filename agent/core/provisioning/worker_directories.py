@@ -10,7 +10,7 @@ marking the workload as *disposable*, which allows the loss of its data.
 """
 
 from agent.core.draining.workloads.read_directories import (
-    other_source_advice,
+    opt_out_advice,
     pools_without_directory,
     reader_of,
     workers_of_readers,
@@ -74,6 +74,6 @@ def _exclusion_reason(cluster: ClusterState, pod: Pod, worker: Node, pool: NodeP
         f"its workload reads the hostPath {pod.read_only_host_path} on fixed worker {worker.name}, and the userData "
         f"of EC2NodeClass {pool.node_class} does not mention that path"
     )
-    advice = f"create the files in that userData; {other_source_advice(cluster, pod)}"
+    advice = f"create the files in that userData; {opt_out_advice(cluster, pod)}"
     message = f"{cause}, so a new node would lack those files; {advice}"
     return Reason("FailedScheduling", message, brief=cause)

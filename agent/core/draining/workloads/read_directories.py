@@ -6,10 +6,14 @@ that mounts them read-only finds an empty directory on a new node, and may be Re
 Joinery launches no node for such a pod (see ``provisioning.worker_directories``). But kube-scheduler may still bind it
 to a node that was launched for other pods. A new node is taken to have the directory only if the userData of its
 EC2NodeClass mentions that path.
+
+A rollout can remove the last pod from the workers that have the files. So those workers are recorded, until no pod of
+the workload lacks the directory. Records are stored as back-offs, because those survive a restart of the daemon. They
+delay nothing, and expire after a year.
 """
 
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
 from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind
@@ -25,10 +29,6 @@ from agent.model.reasons import Reason
 from agent.model.userdata_paths import digest_of_path
 
 _RECORD_KIND: Final = BackoffKind.MISSING_DIRECTORY
-"""Records are stored as back-offs, which survive a restart of the daemon.
-
-A record's key within this kind, its *subject*, is ``WORKER/READER``: a node's name and ``str(DirectoryReader)``.
-"""
 
 
 class DirectoryReader(NamedTuple):
@@ -42,25 +42,36 @@ class DirectoryReader(NamedTuple):
         return f"{'/'.join(self.owner)}:{self.directory}"
 
 
-def with_missing_directories(cluster: ClusterState, current: Backoffs) -> Backoffs:
-    """Return the back-offs with a record of each fixed worker that has a directory which a pod elsewhere lacks.
+class _Subject(NamedTuple):
+    """The key of a record: a fixed worker that has the directory of a reader."""
 
-    A rollout can remove the last pod from those workers. Only the record then shows that the files are there. It is
-    dropped once no pod of the workload lacks the directory.
-    """
+    worker_name: str
+    reader_name: str
+    """``str(DirectoryReader)``."""
+
+    def __str__(self) -> str:
+        return f"{self.worker_name}/{self.reader_name}"
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        worker_name, _, reader_name = text.partition("/")
+        return cls(worker_name, reader_name)
+
+
+def backoffs_with_directory_records(cluster: ClusterState, current: Backoffs) -> Backoffs:
+    """Return the back-offs with a record of each fixed worker that has a directory which a pod elsewhere lacks."""
     misplaced_readers = cluster.once(_misplaced_pod_by_reader)
     misplaced_reader_names = {str(reader) for reader in misplaced_readers}
     updated = dict(current)
     for subject in backoffs.of_kind(current, _RECORD_KIND):
-        _worker_name, _, reader_name = subject.partition("/")
-        if reader_name not in misplaced_reader_names:
+        if _Subject.parse(subject).reader_name not in misplaced_reader_names:
             del updated[_RECORD_KIND.key(subject)]
 
     for reader in misplaced_readers:
         for worker in cluster.once(workers_of_readers).get(reader, ()):
-            reason = Reason(_RECORD_KIND.code, f"{reader.owner} reads {reader.directory} on node {worker.name}")
-            record = backoffs.after_failure(cluster, _RECORD_KIND, None, reason)
-            updated.setdefault(_RECORD_KIND.key(f"{worker.name}/{reader}"), record)
+            key = _RECORD_KIND.key(str(_Subject(worker.name, str(reader))))
+            message = f"{reader.owner} reads {reader.directory} on node {worker.name}"
+            updated.setdefault(key, backoffs.record_event(cluster, _RECORD_KIND, message))
     return updated
 
 
@@ -70,7 +81,7 @@ def missing_directory_warnings(cluster: ClusterState) -> Iterator[Notice]:
     if not records:
         return
     for reader, pod in cluster.once(_misplaced_pod_by_reader).items():
-        workers = [node for node in cluster.snapshot.nodes if f"{node.name}/{reader}" in records]
+        workers = [node for node in cluster.snapshot.nodes if str(_Subject(node.name, str(reader))) in records]
         if workers:
             yield _missing_directory_warning(cluster, reader, pod, workers)
 
@@ -85,13 +96,13 @@ def _missing_directory_warning(cluster: ClusterState, reader: DirectoryReader, p
         f"pod {pod.key} reads {reader.directory} on node {pod.node_name}, which probably lacks the files that fixed "
         f"worker {min(node.name for node in workers)} has there; to keep the pod off new nodes, give the pod template "
         f"of {reader.owner} {constraint}; or create {reader.directory} in the EC2NodeClass's userData; "
-        f"{other_source_advice(cluster, pod)}"
+        f"{opt_out_advice(cluster, pod)}"
     )
     owner = top_owner(cluster.snapshot, pod)
     return Notice(owner.kind, owner.name, Reason(_RECORD_KIND.code, message), owner.namespace, owner.uid)
 
 
-def other_source_advice(cluster: ClusterState, pod: Pod) -> str:
+def opt_out_advice(cluster: ClusterState, pod: Pod) -> str:
     """Return advice on how to tell Joinery that the pod can run on new nodes after all."""
     return (
         "if new nodes get the files in another way, or the pod needs none, turn off this check: "
@@ -114,7 +125,8 @@ def workers_of_readers(cluster: ClusterState) -> dict[DirectoryReader, list[Node
     """Return, for each reader, the fixed workers on which its pods read the directory. A worker may be listed twice."""
     workers_by_reader: dict[DirectoryReader, list[Node]] = {}
     for pod, node, reader in cluster.once(_reading_pods):
-        if needs_directory_of(pod, node, cluster.disposable):
+        reads_on_fixed_worker = needs_directory_of(pod, node, cluster.disposable)
+        if reads_on_fixed_worker:
             workers_by_reader.setdefault(reader, []).append(node)
     return workers_by_reader
 
