@@ -93,9 +93,9 @@ def _out_of_service_step(cluster: ClusterState, claim: NodeClaim, node: Node) ->
             f"the instance of node {node.name} is gone, but pods or volumes are still bound to the Node; Joinery adds "
             "the out-of-service taint, so that Kubernetes releases them"
         )
-        # Given a node, BeginTermination sets the out-of-service taint. Given a deadline, it only records that.
-        set_taint = BeginTermination(Reason("InstanceGone", message), object_ref(claim.meta), object_ref(node.meta))
-        return ReconcileResult((set_taint,))
+        reason = Reason("InstanceGone", message)
+        taint_out_of_service = BeginTermination(reason, claim=object_ref(claim.meta), node=object_ref(node.meta))
+        return ReconcileResult((taint_out_of_service,))
     if not attachments:
         return None
 

@@ -58,7 +58,10 @@ def next_step(cluster: ClusterState, claim: NodeClaim, drains: DrainPlanner | No
         return ReconcileResult((terminate_action(cluster, claim, instance),))  # no pod runs there
 
     drain = drains.by_node[node.name]
-    return drain_step(cluster, drains, claim, node) or step_after_drain(cluster, claim, drain, instance)
+    unfinished_drain_step = drain_step(cluster, drains, claim, node)
+    if unfinished_drain_step is not None:
+        return unfinished_drain_step
+    return step_after_drain(cluster, claim, drain, instance)
 
 
 def _worker_node(cluster: ClusterState, claim: NodeClaim) -> Node | None:
