@@ -12,6 +12,7 @@ Drains use this to pace evictions, and ``disruption_blockers`` to decide whether
   ``longhorn_volumes`` lists Longhorn's volumes, and ``longhorn_replicas`` finds the nodes with their last replicas.
   ``accepted_data_loss`` finds the nodes whose data the user has agreed to lose.
   ``volume_attachments`` finds the volumes that a drained node still has.
-* Records and warnings about data: ``local_data_tracking``, ``lost_data``, ``data_left_behind`` and ``read_directories``.
+* Records and warnings about data: ``local_data_tracking``, ``lost_data``, ``data_left_behind`` and
+  ``read_directories``.
 * Advice: ``downtime_causes`` lists why a pod cannot be moved safely, and ``suggested_edits`` what the user can change.
 """
