@@ -44,7 +44,8 @@ def step_after_drain(cluster: ClusterState, claim: NodeClaim, drain: Drain, inst
         return ReconcileResult((terminate_action(cluster, claim, instance, unfinished_pods=unfinished_pods),))
 
     if has_time_to_save_data(cluster, drain):
-        # EC2 has announced the termination well ahead, as when a capacity reservation expires.
+        # EC2 has announced the termination well ahead, as when a capacity reservation expires. The wait ends
+        # ``SPOT_NOTICE`` before the deadline, which the message rounds up to three minutes.
         data_blocker = DrainBlocker(
             "the instance keeps running until three minutes before EC2's deadline, so that you can copy the data off "
             "its disk"
