@@ -37,7 +37,7 @@ from agent.core.lifecycle import (
     protected_mode,
     retained_volumes,
 )
-from agent.core.lifecycle.cordons import CordonRequest, CordonRequests
+from agent.core.lifecycle.cordoning.cordon_requests import CordonRequest, CordonRequests
 from agent.core.lifecycle.last_pod_event_time import detect_pod_events
 from agent.core.lifecycle.pod_network import network_test
 from agent.core.lifecycle.pod_network_readiness import dead_peer_notices

@@ -28,7 +28,7 @@ from agent.core.draining import dead_nodes, fixed_workers
 from agent.core.draining.drain_steps import DrainPlanner
 from agent.core.draining.termination import phases as termination_phases
 from agent.core.lifecycle import nodeclaims
-from agent.core.lifecycle.cordons import request_uncordon
+from agent.core.lifecycle.cordoning.cordon_requests import request_uncordon
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_health import UNHEALTHY

@@ -27,7 +27,7 @@ from agent.core.draining.out_of_memory_pods import consolidation_backoffs, find_
 from agent.core.draining.rollbacks import rollback_steps
 from agent.core.exception_barrier import ExceptionBarrier
 from agent.core.existing_nodes import ExistingResult
-from agent.core.lifecycle import cordons
+from agent.core.lifecycle.cordoning import cordons
 from agent.core.lifecycle.launch_backoff.delayed_pods import next_backoff_end
 from agent.core.lifecycle.scheduler_disagreements.unbound_pods import UnboundPods, track_unbound_pods
 from agent.core.lifecycle.uncordoning import with_nominations

@@ -33,7 +33,8 @@ from agent.core.draining.fixed_workers import DRAIN_ANNOTATIONS, is_drained_fixe
 from agent.core.draining.hand_overs.release_endings import end_releases
 from agent.core.draining.rollbacks import rollback_notices
 from agent.core.draining.rollbacks.phases import ROLLBACK_ANNOTATIONS
-from agent.core.lifecycle.cordons import CordonRequest, CordonState, build_cordon_write
+from agent.core.lifecycle.cordoning.cordon_requests import CordonRequest, CordonState
+from agent.core.lifecycle.cordoning.cordons import build_cordon_write
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import CordonAnnotation, CordonReason, is_cordoned_by_other
 from agent.core.state.disruption_policies import REPLACED

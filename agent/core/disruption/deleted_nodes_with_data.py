@@ -24,7 +24,8 @@ from agent.core.draining.single_replica_overlap import why_eviction_is_unsafe
 from agent.core.draining.suspended_drains import is_drain_suspended, suspend_drain_step
 from agent.core.draining.workloads.pod_storage import loses_data_on_eviction
 from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node
-from agent.core.lifecycle.cordons import CordonRequest, CordonState, is_in_requested_state, request_uncordon
+from agent.core.lifecycle.cordoning.cordon_requests import CordonRequest, CordonState, request_uncordon
+from agent.core.lifecycle.cordoning.cordons import is_drain_request_applied
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.scheduling.pod_classification import is_active
@@ -95,7 +96,7 @@ def _partial_drain_step(cluster: ClusterState, drains: DrainPlanner, node: Node)
         "that data",
     )
     cordon = CordonRequest(_cordon_state(cluster, node, drain), reason)
-    if drain is None or not is_in_requested_state(cluster, node, cordon):
+    if drain is None or not is_drain_request_applied(cluster, node, cordon):
         return ReconcileResult(cordon_request=cordon)
     step = drains.step(drain) or ReconcileResult()
     # The drain's notices are dropped, so that the warning about the node's data is its only one.

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from agent.core.draining.drain_cancellation import why_cancel_drain
 from agent.core.draining.undoable_deletions import can_undo_deletion
-from agent.core.lifecycle.cordons import request_uncordon
+from agent.core.lifecycle.cordoning.cordon_requests import request_uncordon
 from agent.core.lifecycle.orphaned_instances import rebuilt_claim
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.state.cluster import ClusterState

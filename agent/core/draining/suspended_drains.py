@@ -8,7 +8,7 @@ cordoned would keep new pods Pending for nothing. The NodeClaim's condition Drai
 * False: the drain is suspended. It resumes when no caller suspends it any more, and ``termination`` sets Unknown.
 """
 
-from agent.core.lifecycle.cordons import request_uncordon
+from agent.core.lifecycle.cordoning.cordon_requests import request_uncordon
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.model.actions import SetCondition, object_ref
 from agent.model.kubernetes import Condition, NodeClaim

@@ -10,7 +10,7 @@ one of the ``reconcile_results``.
 
 * When a new node may take pods: ``starting_nodes``, which builds on ``uncordoning``, ``pod_network_readiness``,
   ``pod_network`` and ``volume_drivers``.
-* Who cordons a node: ``cordons`` combines the requests of all rules into one write.
+* Who cordons a node: ``cordoning`` combines the requests of all rules into one write.
 * What a failed launch changes: ``failed_launches`` detects it. ``launch_backoff`` delays the next launch,
   ``failed_joins`` and ``short_lived_capacity`` steer it to other capacity, and ``failing_pools`` reports the problem.
   ``protected_mode`` restricts a NodePool's launches after many failures.

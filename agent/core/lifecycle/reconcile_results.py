@@ -4,7 +4,7 @@ from datetime import datetime, timedelta
 
 import msgspec
 
-from agent.core.lifecycle.cordons import UNCHANGED, CordonRequest
+from agent.core.lifecycle.cordoning.cordon_requests import UNCHANGED, CordonRequest
 from agent.model.actions import Action, DeleteClaim, object_ref
 from agent.model.kubernetes import NodeClaim
 from agent.model.plan import Notice

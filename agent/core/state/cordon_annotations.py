@@ -6,7 +6,7 @@ kured. So whenever Joinery wants a node cordoned, it writes the reason to the an
     drain                   Joinery cordoned the node to drain it.
     drain,without-cordon    Joinery is draining the node, but any cordon on it is somebody else's.
 
-This module only reads the annotation. ``core/lifecycle/cordons.py`` writes it.
+This module only reads the annotation. ``core/lifecycle/cordoning/cordons.py`` writes it.
 """
 
 from datetime import datetime
@@ -21,7 +21,7 @@ _WITHOUT_CORDON_SUFFIX: Final = ",without-cordon"
 
 
 class CordonReason(StrEnum):
-    """Why Joinery wants a node cordoned. If several reasons apply, the one that is listed first is recorded."""
+    """Why Joinery wants a node cordoned. ``cordon_requests`` says which one is recorded if several apply."""
 
     DRAIN = "drain"
     SWITCHOVER = "switchover"

@@ -12,7 +12,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from agent import wire
-from agent.core.lifecycle.cordons import CordonRequest, CordonState, build_cordon_write
+from agent.core.lifecycle.cordoning.cordon_requests import CordonRequest, CordonState
+from agent.core.lifecycle.cordoning.cordons import build_cordon_write
 from agent.core.state.cordon_annotations import CordonReason
 from agent.daemon.act.effect_registry import EffectContext, effect
 from agent.daemon.act.node_writes import patch_node, set_condition

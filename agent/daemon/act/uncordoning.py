@@ -16,7 +16,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from agent.core.lifecycle.cordons import build_cordon_write, request_uncordon
+from agent.core.lifecycle.cordoning.cordon_requests import request_uncordon
+from agent.core.lifecycle.cordoning.cordons import build_cordon_write
 from agent.core.scheduling.pod_classification import pods_launched_for
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.core.state.cordon_annotations import CordonReason

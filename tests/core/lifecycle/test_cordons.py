@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 import agent
 from agent.core.decide import decide
-from agent.core.lifecycle.cordons import UNCHANGED, CordonRequest, CordonState, plan_cordon_writes
+from agent.core.lifecycle.cordoning.cordon_requests import UNCHANGED, CordonRequest, CordonState
+from agent.core.lifecycle.cordoning.cordons import plan_cordon_writes
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import CordonReason, cordon_reason_of
 from agent.model import names

@@ -8,7 +8,7 @@ from agent.core.draining import delay_warnings
 from agent.core.draining.deleted_pools.waiting_pods import eviction_blockers, is_bare_pod
 from agent.core.draining.drain_state import Drain, wait_timeout
 from agent.core.draining.suspended_drains import suspend_drain_step
-from agent.core.lifecycle.cordons import UNCHANGED, request_uncordon
+from agent.core.lifecycle.cordoning.cordon_requests import UNCHANGED, request_uncordon
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.scheduling.pod_classification import is_active

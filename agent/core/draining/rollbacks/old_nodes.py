@@ -1,7 +1,7 @@
 """Keeps the node to which a pod is rolled back, and later lets it be drained again.
 
 A *rollback* sends a pod back to its *old node*, because its replacement cannot start elsewhere. One write records the
-rollback and cancels that node's drain. ``lifecycle.cordons`` then uncordons the node, since no drain asks for the
+rollback and cancels that node's drain. ``lifecycle.cordoning`` then uncordons the node, since no drain asks for the
 cordon any more. The write depends on the kind of node:
 
 * A *fixed worker*, which Joinery did not launch, loses the label by which `joinery replace` has it drained.

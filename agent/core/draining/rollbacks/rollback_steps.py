@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator
 from agent.core.draining.rollbacks.old_nodes import as_old_node
 from agent.core.draining.rollbacks.phases import MOVE_UNDONE, Phase, annotated_meta, phase_of
 from agent.core.draining.rollbacks.rollback_state import ReplicaRollback, RollbackState, current_rollbacks
-from agent.core.lifecycle.cordons import UNCHANGED, CordonRequest, CordonState
+from agent.core.lifecycle.cordoning.cordon_requests import UNCHANGED, CordonRequest, CordonState
 from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.core.state.cordon_annotations import CordonReason, cordon_reason_of
 from agent.core.state.failing_pods import has_start_error

@@ -14,7 +14,7 @@ from agent.core.draining import delay_warnings
 from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.next_evictions import due_pods
 from agent.core.draining.suspended_drains import is_drain_suspended, suspend_drain_step
-from agent.core.lifecycle.cordons import is_in_requested_state
+from agent.core.lifecycle.cordoning.cordons import is_drain_request_applied
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.scheduling.node_fit import pod_fits_node
@@ -37,7 +37,7 @@ def suspension_step(cluster: ClusterState, claim: NodeClaim, drain: Drain) -> Re
         "accepts pods that a capacity limit has kept pending"
     )
     step = suspend_drain_step(claim, Reason("DisruptionBlocked", message), "Reopened")
-    accepts_pods = not step.actions and is_in_requested_state(cluster, drain.node, step.cordon_request)
+    accepts_pods = not step.actions and is_drain_request_applied(cluster, drain.node, step.cordon_request)
     if not accepts_pods:
         return step
     return replace(step, notices=_warnings(cluster, drain, stuck_pod), next_at=_resume_at(drain))

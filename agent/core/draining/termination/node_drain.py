@@ -19,7 +19,7 @@ from agent.core.draining.load_balancers.targets import is_excluded
 from agent.core.draining.next_evictions import due_pods
 from agent.core.draining.termination import capped_drains
 from agent.core.draining.termination.conditions import deletion_reason, set_condition
-from agent.core.lifecycle.cordons import CordonRequest, CordonState
+from agent.core.lifecycle.cordoning.cordon_requests import CordonRequest, CordonState
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_times import parse_time_annotation

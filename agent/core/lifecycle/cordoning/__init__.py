@@ -1,0 +1,1 @@
+"""Cordons and uncordons nodes. ``cordon_requests`` picks among the rules' requests; ``cordons`` builds the write."""
