@@ -6,14 +6,7 @@ or until an edit changes what the pool launches. This *record* is a ``Backoff`` 
 restarts; it delays nothing. Its ``failed_at`` is the time of the last failure, ``joined`` is True if that node joined
 but never became ready, and ``revision`` identifies what the pool launched at the time.
 
-A failure is not recorded if it says nothing about the next node:
-
-* Another node of the pool has joined since the failed one was launched.
-* EC2 reclaimed the instance, or a user terminated it.
-* It was launched before the last edit.
-* It was the test node of a baked image (an AMI that Joinery built), which is then simply not used.
-* It was the test node of `joinery try`, whose user sees the result.
-* It was a test node that joined. Its taint may have kept off a DaemonSet that it needed in order to become ready.
+A *test node* runs no workloads. It is launched by `joinery try`, or to test a baked image (an AMI that Joinery built).
 """
 
 import hashlib
@@ -66,57 +59,79 @@ def describe(pool_name: str, record: Backoff) -> str:
 
 
 def _failures_by_pool(cluster: ClusterState) -> dict[str, list[FailedLaunch]]:
-    """Return the launches that produced no ready node, and for which the pool or its class may be to blame."""
+    """Return the launches that produced no ready node, including those of test nodes."""
     failures_by_pool: dict[str, list[FailedLaunch]] = {}
     for claim in cluster.snapshot.claims:
         if claim.pool is None or claim.is_true("Initialized"):
             continue
-        # Unlike ``failed_launches``, this includes test nodes. ``_next_record`` decides which of those count.
         failure = detect_failed_launch(cluster, claim)
-        if failure is None or failure.is_ended_by_ec2:
-            continue
-        instance = cluster.instance_of_claim(claim)
-        state_reason = instance.state_reason if instance is not None else ""
-        # "Client." means that the cause lies in the account. For example, EC2 terminates an instance at once if it
-        # cannot use the KMS key of a disk.
-        is_misconfigured = state_reason.startswith("Client.") and "UserInitiated" not in state_reason
-        if failure.failed_to_start or is_misconfigured or network_test.recorded_failure_of(claim):
+        if failure is not None:
             failures_by_pool.setdefault(claim.pool, []).append(failure)
     return failures_by_pool
 
 
 def _next_record(
-    cluster: ClusterState, pool: NodePool, record: Backoff | None, failures: list[FailedLaunch]
+    cluster: ClusterState, pool: NodePool, stored: Backoff | None, failures: list[FailedLaunch]
 ) -> Backoff | None:
     """Return the pool's record after these failures, or None if nothing suggests that its next node will fail."""
     node_class = cluster.node_classes_by_name.get(pool.node_class)
     if node_class is None or node_class.resolving or not node_class.ready:
         # Its images are unknown, as after a restart of the daemon, so an edit cannot be detected yet.
-        return record
+        return stored
     revision = _revision(pool, node_class)
-    if record is not None:
-        is_edited = record.revision != revision
-        if is_edited or _has_worked_since(cluster, pool, record.failed_at, must_be_ready=record.joined):
-            record = None
+    record = stored if stored is not None and _still_applies(cluster, pool, stored, revision) else None
 
-    for failure in sorted(failures, key=lambda failure: (failure.ended_at, failure.claim.name)):
-        claim = failure.claim
-        has_joined = claim.is_true("Registered")
-        # A test node shows what real nodes would do only if it has the class's own image, and only until it joins.
-        is_test_of_base_image = claim.tested_image in {image.id for image in node_class.images}
-        if claim.is_test_node and (has_joined or not is_test_of_base_image):
-            continue
-        if _is_outdated(cluster, pool, claim):
-            continue
-        launched_at = claim.meta.created_at or failure.ended_at
-        if _has_worked_since(cluster, pool, launched_at, must_be_ready=has_joined):
-            continue
-        if backoffs.is_new_failure(record, claim, failure.ended_at):
-            reason = _failure_reason(failure)
-            # ``pool`` is not passed, because then any edit of the pool, even of its limits, would clear the record.
-            record = backoffs.after_failure(cluster, _KIND, record, reason, failed_at=failure.ended_at)
-            record = replace(record, joined=has_joined, revision=revision)
+    counted = [failure for failure in failures if _counts_as_failure(cluster, pool, node_class, failure)]
+    for failure in sorted(counted, key=lambda failure: (failure.ended_at, failure.claim.name)):
+        if backoffs.is_new_failure(record, failure.claim, failure.ended_at):
+            record = _with_failure(cluster, record, failure, revision)
     return record
+
+
+def _still_applies(cluster: ClusterState, pool: NodePool, record: Backoff, revision: str) -> bool:
+    if record.revision != revision:
+        return False
+    return not _has_worked_since(cluster, pool, record.failed_at, must_be_ready=record.joined)
+
+
+def _with_failure(cluster: ClusterState, record: Backoff | None, failure: FailedLaunch, revision: str) -> Backoff:
+    # The pool is not passed, because then any edit of the pool, even of its limits, would clear the record.
+    updated = backoffs.after_failure(cluster, _KIND, record, _failure_reason(failure), failed_at=failure.ended_at)
+    return replace(updated, joined=failure.claim.is_true("Registered"), revision=revision)
+
+
+def _counts_as_failure(cluster: ClusterState, pool: NodePool, node_class: NodeClass, failure: FailedLaunch) -> bool:
+    """Return whether the failure suggests that the pool's next node will fail too."""
+    claim = failure.claim
+    if not _may_be_due_to_configuration(cluster, failure):
+        return False
+    if claim.is_test_node and not _is_representative_test(claim, node_class):
+        return False
+    if _is_outdated(cluster, pool, claim):
+        return False
+    launched_at = claim.meta.created_at or failure.ended_at
+    return not _has_worked_since(cluster, pool, launched_at, must_be_ready=claim.is_true("Registered"))
+
+
+def _may_be_due_to_configuration(cluster: ClusterState, failure: FailedLaunch) -> bool:
+    """Return whether the pool or its class may be to blame, and not EC2 or a user who terminated the instance."""
+    if failure.is_ended_by_ec2:
+        return False
+    instance = cluster.instance_of_claim(failure.claim)
+    state_reason = instance.state_reason if instance is not None else ""
+    # "Client." means that the cause lies in the account. For example, EC2 terminates an instance at once if it
+    # cannot use the KMS key of a disk.
+    is_misconfigured = state_reason.startswith("Client.") and "UserInitiated" not in state_reason
+    return bool(failure.failed_to_start or is_misconfigured or network_test.recorded_failure_of(failure.claim))
+
+
+def _is_representative_test(claim: NodeClaim, node_class: NodeClass) -> bool:
+    """Return whether a real node would have failed as this test node did."""
+    if claim.is_true("Registered"):
+        return False  # its taint may have kept off a DaemonSet that it needed in order to become ready
+    # Only a test of the class's own image counts. A baked image that fails is simply not used. The node of
+    # `joinery try` has no ``tested_image``, and its user sees the result.
+    return claim.tested_image in {image.id for image in node_class.images}
 
 
 def _revision(pool: NodePool, node_class: NodeClass) -> str:
@@ -130,7 +145,10 @@ def _revision(pool: NodePool, node_class: NodeClass) -> str:
 
 
 def _is_outdated(cluster: ClusterState, pool: NodePool, claim: NodeClaim) -> bool:
-    """Return whether the pool's template or its class has been edited since the NodeClaim was created."""
+    """Return whether the pool's template or its class has been edited since the NodeClaim was created.
+
+    A NodeClaim has no ``_revision``, so this compares the hashes that it was given for drift detection.
+    """
     current_hashes = hash_annotations(pool, cluster.node_classes_by_name.get(pool.node_class))
     # A hash that the NodeClaim lacks counts as unchanged.
     return any(claim.meta.annotations.get(key, current) != current for key, current in current_hashes.items())
