@@ -14,7 +14,7 @@ import msgspec
 
 from agent.core.draining.workloads.data_left_behind import last_nodes_of_writers
 from agent.core.lifecycle.failed_launches import detect_failed_launch
-from agent.core.lifecycle.image_bakes import shorten_quota_errors
+from agent.core.lifecycle.image_bakes.builder_capacity import shorten_quota_errors
 from agent.core.lifecycle.nodeclaim_launch import EC2_VISIBILITY_DELAY, stored_launch_request_of
 from agent.core.lifecycle.nodepool_status import recent_joins
 from agent.core.lifecycle.observed_allocatable.corrections import with_observed_allocatable

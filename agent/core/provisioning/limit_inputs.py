@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import Final
 
-from agent.core.lifecycle.image_bakes import list_builders
+from agent.core.lifecycle.image_bakes.builder_capacity import list_builders
 from agent.core.lifecycle.orphaned_instances import find_orphans, untagged_nodes
 from agent.core.provisioning.limits import LAUNCH_RATE_WINDOW
 from agent.core.state.cluster import ClusterState

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import astuple
 
 from agent.core import state_in_configmap
-from agent.core.lifecycle import image_bakes
+from agent.core.lifecycle.image_bakes import builder_capacity
 from agent.model import actions as a
 from agent.model import names
 from agent.model.actions import Action
@@ -76,7 +76,7 @@ def object_key_of(action: Action) -> str:
         case a.OpenNodes():
             return f"provisioningrequest/{action.request}/nodes"
         case a.LaunchBuilder():
-            return image_bakes.BUILDER_BUSY_PREFIX + action.name
+            return builder_capacity.BUILDER_BUSY_PREFIX + action.name
         case a.BakingAction():  # must follow its subclass ``LaunchBuilder``
             return f"{type(action).__name__}/{action.name}"
         case a.DeleteTemplate():

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.lifecycle.image_bakes import build_recipes
+from agent.core.lifecycle.image_bakes.bake_recipes import build_recipes
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import ContinueLaunch, WriteBakedCondition, WriteBakeRecords

@@ -7,8 +7,8 @@ A *builder* is an instance whose disk becomes a baked image (an AMI), and a *tes
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
-from agent.core.lifecycle import image_bakes
-from agent.core.lifecycle.image_bakes import BakeRecipe
+from agent.core.lifecycle.image_bakes import builder_capacity
+from agent.core.lifecycle.image_bakes.bake_recipes import BakeRecipe
 from agent.core.provisioning.baking.cycle import BakingCycle
 from agent.core.provisioning.baking.image_test_offerings import cheapest_test_node
 from agent.core.provisioning.baking.vcpu_quotas import why_quota_is_tight
@@ -94,7 +94,7 @@ def why_quota_blocks(
     cycle: BakingCycle, node_class: NodeClass, instance_type: str, capacity_type: str, *, is_requested: bool
 ) -> Blocker | None:
     """Return why EC2's vCPU quota forbids such an instance for baking, or None if it does not."""
-    if quota_errors := image_bakes.active_quota_errors(cycle.cluster, instance_type, capacity_type):
+    if quota_errors := builder_capacity.active_quota_errors(cycle.cluster, instance_type, capacity_type):
         return Blocker(HELD_BACK, "EC2's vCPU quota is used up", until=max(error.until for error in quota_errors))
     if is_requested:
         return None  # with `joinery bake`, even the vCPUs that are otherwise left to pods may be used
@@ -109,7 +109,7 @@ def may_launch_now(cycle: BakingCycle, node_class: NodeClass) -> bool:
     bakes are terminated.
     """
     snapshot = cycle.cluster.snapshot
-    if not may_launch(snapshot) or any(key.startswith(image_bakes.BUILDER_BUSY_PREFIX) for key in snapshot.busy):
+    if not may_launch(snapshot) or any(key.startswith(builder_capacity.BUILDER_BUSY_PREFIX) for key in snapshot.busy):
         return False
     if cycle.has_launch:
         return False

@@ -4,8 +4,8 @@ Baking is optional, so the launch must take nothing that pods need, such as the 
 A ``BakeRecord`` says how far a bake has got, and is stored in an annotation of the EC2NodeClass.
 """
 
-from agent.core.lifecycle import image_bakes
-from agent.core.lifecycle.image_bakes import BakeRecipe
+from agent.core.lifecycle.image_bakes import bake_recipes
+from agent.core.lifecycle.image_bakes.bake_recipes import BakeRecipe
 from agent.core.provisioning.baking.blockers import (
     HELD_BACK,
     Blocker,
@@ -106,7 +106,7 @@ def _choose_builder_offerings(
 
 def _why_pools_allow_no_test(cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe) -> Blocker | None:
     """Return a blocker if the NodePools' limits leave no room for a test node. An untested image is never used."""
-    pools = image_bakes.pools_of(cycle.cluster, node_class)
+    pools = bake_recipes.pools_of(cycle.cluster, node_class)
     outcome = cheapest_launch(cycle.cluster, cycle.limit_tracker, pools, recipe.base_image, max_price=None)
     if isinstance(outcome, Reason) and outcome.code == POOL_AT_LIMIT:
         return Blocker(HELD_BACK, f"no image could be tested: {outcome}")

@@ -5,7 +5,7 @@ An *offering* is an instance type in one zone with one capacity type. Prices are
 
 from typing import Final, NamedTuple
 
-from agent.core.lifecycle import image_bakes
+from agent.core.lifecycle.image_bakes import bake_recipes
 from agent.core.provisioning.node_templates import MIN_NODE_MEMORY_MIB
 from agent.core.scheduling.offerings import best_subnets, can_boot_image, is_exhausted
 from agent.core.scheduling.requirements import Requirements, type_labels
@@ -51,7 +51,7 @@ def _builder_prices(cluster: ClusterState, node_class: NodeClass, base_image: Im
     snapshot = cluster.snapshot
     capacity_errors = [error for error in snapshot.in_process_state.capacity_errors if error.until > snapshot.now]
     subnet_by_zone = best_subnets(node_class.subnets, capacity_errors)
-    pool_requirements = [Requirements.of(pool.requirements) for pool in image_bakes.pools_of(cluster, node_class)]
+    pool_requirements = [Requirements.of(pool.requirements) for pool in bake_recipes.pools_of(cluster, node_class)]
 
     prices: dict[FleetOverride, int] = {}
     for instance_type in snapshot.instance_types[node_class.name]:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from datetime import datetime, timedelta
 from typing import Final
 
-from agent.core.lifecycle import image_bakes
+from agent.core.lifecycle.image_bakes import bake_progress, builder_capacity
 from agent.core.lifecycle.nodeclaim_launch import stored_launch_request_of
 from agent.core.provisioning.baking.cycle import BakingCycle
 from agent.core.state.cluster import ClusterState
@@ -64,15 +64,15 @@ def _delete_finished_test_nodes(cycle: BakingCycle, needed_test_claims: set[str]
 def _wake_for_quota_retry(cycle: BakingCycle) -> None:
     """Decide again soon if a builder or test node is freeing a quota for which EC2 has rejected another launch."""
     for instance in cycle.cluster.instances_by_id.values():
-        if image_bakes.quota_errors_caused_by(cycle.cluster, instance):
-            cycle.wake_times.append(cycle.now + image_bakes.QUOTA_RETRY_DELAY)
+        if builder_capacity.quota_errors_caused_by(cycle.cluster, instance):
+            cycle.wake_times.append(cycle.now + builder_capacity.QUOTA_RETRY_DELAY)
 
 
 def _terminate_finished_builders(cycle: BakingCycle) -> None:
     for instance in cycle.cluster.instances_by_id.values():
         if not instance.bake or not instance.alive:  # only a builder has a bake ID
             continue
-        is_overdue = cycle.now - instance.launched_at >= image_bakes.bake_timeout(cycle.cluster)
+        is_overdue = cycle.now - instance.launched_at >= bake_progress.bake_timeout(cycle.cluster)
         is_launching = cycle.is_launching_builder(instance.tags.get(names.TAG_CLASS, ""))
         is_needed = instance.bake in cycle.open_bakes or is_launching
         if is_overdue or not is_needed:

@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.lifecycle import image_bakes
+from agent.core.lifecycle.image_bakes import builder_capacity
 from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.input_and_result import SchedulingResult
@@ -59,7 +59,7 @@ class BakingCycle:
 
     def is_launching_builder(self, class_name: str) -> bool:
         """Return whether the launch of a builder for the class is still being carried out."""
-        return image_bakes.BUILDER_BUSY_PREFIX + class_name in self.cluster.snapshot.busy
+        return builder_capacity.BUILDER_BUSY_PREFIX + class_name in self.cluster.snapshot.busy
 
     @cached_property
     def _placed_pods(self) -> list[Pod]:
@@ -91,7 +91,7 @@ class BakingCycle:
 
     def _uses_needed_quota(self, test_claim: NodeClaim) -> bool:
         instance = self.cluster.instance_of_claim(test_claim)
-        return instance is not None and bool(image_bakes.quota_errors_caused_by(self.cluster, instance))
+        return instance is not None and bool(builder_capacity.quota_errors_caused_by(self.cluster, instance))
 
 
 def _has_pod_blocked_by_cluster_limit(scheduled: SchedulingResult) -> bool:

@@ -9,8 +9,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.lifecycle import image_bakes, image_tests
-from agent.core.lifecycle.image_bakes import BakeRecipe
+from agent.core.lifecycle import image_tests
+from agent.core.lifecycle.image_bakes import bake_recipes
+from agent.core.lifecycle.image_bakes.bake_recipes import BakeRecipe
 from agent.core.provisioning.baking.blockers import (
     HELD_BACK,
     MAX_TEST_NODE_PRICE,
@@ -53,7 +54,7 @@ def plan_test_node(
         )
 
     max_price = None if has_opted_in(cycle, node_class) else MAX_TEST_NODE_PRICE
-    pools = image_bakes.pools_of(cycle.cluster, node_class)
+    pools = bake_recipes.pools_of(cycle.cluster, node_class)
     launch = cheapest_launch(cycle.cluster, cycle.limit_tracker, pools, recipe.base_image, max_price)
     if isinstance(launch, Reason):
         cycle.wake_at(cycle.now + LAUNCH_RATE_WINDOW)

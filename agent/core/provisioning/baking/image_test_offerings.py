@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.lifecycle import image_bakes
+from agent.core.lifecycle.image_bakes import bake_recipes
 from agent.core.lifecycle.unexpected_daemonsets import expected_daemonsets
 from agent.core.provisioning.bin_packing.offering_index import (
     BASE_RESOURCES,
@@ -49,7 +49,7 @@ def cheapest_test_node(
 
     Unlike ``cheapest_launch``, this ignores limits and EC2's capacity errors.
     """
-    pool_requirements = [image_bakes.requirements_of(pool) for pool in image_bakes.pools_of(cluster, node_class)]
+    pool_requirements = [bake_recipes.requirements_of(pool) for pool in bake_recipes.pools_of(cluster, node_class)]
     cheapest: tuple[InstanceTypeName, Offering] | None = None
     lowest_price = math.inf
     for instance_type in cluster.snapshot.instance_types[node_class.name]:

@@ -5,7 +5,7 @@ A *builder* is the instance whose disk becomes a baked image. It is not a node.
 
 from typing import Final
 
-from agent.core.lifecycle import image_bakes
+from agent.core.lifecycle.image_bakes import builder_capacity
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim
@@ -55,7 +55,7 @@ def _used_vcpus(cluster: ClusterState, group: str, capacity_type: str) -> int:
         labels = node.meta.labels
         if counts_in_quota(labels.get(names.INSTANCE_TYPE, ""), is_spot=labels.get(names.CAPACITY_TYPE) == "spot"):
             used += node.capacity.cpu_milli // 1000
-    for builder in image_bakes.list_builders(cluster):
+    for builder in builder_capacity.list_builders(cluster):
         # EC2 does not count a stopped instance.
         if builder.state != "stopped" and counts_in_quota(builder.instance_type, is_spot=False):
             node_class = ClassName(builder.tags.get(names.TAG_CLASS, ""))
