@@ -8,7 +8,8 @@ Start with ``pod_destinations``, which runs the daemon's own decision as if some
 ``removable_workers`` predicts destinations for many sets of workers, to find one that is safe and saves money.
 ``worker_selection`` grows and prunes the set, and ``removal_safety`` judges each of those sets.
 ``cost_reduction_steps`` has the edits, such as allowing spot instances, after which that search may save more.
-``shared_nodes`` and ``declared_needs`` are two larger edits, and ``edited_cluster`` holds the result of any edit.
+``shared_nodes`` (with ``shared_pool``) and ``declared_needs`` are two larger edits, and ``edited_cluster`` holds the
+result of any edit.
 
 The search's inputs are ``fixed_worker_facts`` and ``measured_usage``. ``keep_reasons`` says why it keeps a worker.
 
