@@ -14,7 +14,8 @@ from pathlib import Path
 import msgspec
 
 from agent.core.forecast.history_replay.headroom_proposals import propose_headroom, replay_with_warm_up
-from agent.core.forecast.history_replay.replay import PodLifetime, ReplayResult, replay
+from agent.core.forecast.history_replay.replay import replay
+from agent.core.forecast.history_replay.replay_records import PodLifetime, ReplayResult
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DisruptionBudget, Meta, Pod
 from agent.model.names import NodeName

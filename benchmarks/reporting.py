@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.core.forecast.history_replay.replay import PodLifetime
+from agent.core.forecast.history_replay.replay_records import PodLifetime
 from agent.model.kubernetes import Meta
 from agent.report.records.demand_record import DemandLine
 from benchmarks.previous_release import ROOT, Run, previous_tree, run

@@ -31,7 +31,8 @@ from datetime import timedelta
 from msgspec.structs import replace
 from agent import wire
 from agent.core.decide import decide
-from agent.core.forecast.history_replay.replay import PodLifetime, replay
+from agent.core.forecast.history_replay.replay_records import PodLifetime
+from agent.core.forecast.history_replay.replay import replay
 from tests.build import NOW, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import going, own, small, world
 

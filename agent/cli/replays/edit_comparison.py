@@ -22,7 +22,8 @@ from agent.core.forecast.history_replay.headroom_proposals import (
     WARM_UP,
 )
 from agent.core.forecast.history_replay.quick_period import choose_quick_period_start
-from agent.core.forecast.history_replay.replay import ReplayResult, replay
+from agent.core.forecast.history_replay.replay import replay
+from agent.core.forecast.history_replay.replay_records import ReplayResult
 from agent.kube.credential_files import FileError
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot

@@ -13,7 +13,7 @@ import msgspec
 from agent.cli.planning import plan_options
 from agent.cli.planning.edited_snapshots import read_edited_snapshots
 from agent.cli.planning.plan_options import PlanInput, ProposedEdits
-from agent.core.forecast.history_replay.replay import PodLifetime
+from agent.core.forecast.history_replay.replay_records import PodLifetime
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node

@@ -32,7 +32,7 @@ from agent.core.forecast.history_replay.headroom_proposals import (
     replay_with_warm_up,
 )
 from agent.core.forecast.history_replay.quick_period import DEFAULT_WORK_BUDGET, choose_quick_period_start
-from agent.core.forecast.history_replay.replay import ReplayResult
+from agent.core.forecast.history_replay.replay_records import ReplayResult
 from agent.report.costs import cost_text
 from agent.report.formatting.json_output import API_VERSION, encode_indented_json
 from agent.report.records import dry_run_text, headroom_text, history_record, period_costs

@@ -30,7 +30,7 @@ from agent.core.draining.workloads.disposable_pods import always_allows_hand_ove
 from agent.core.draining.workloads.pod_storage import sign_of_data
 from agent.core.draining.workloads.pod_volume_claims import has_persistent_pvc
 from agent.core.draining.workloads.workload_replicas import workload_of
-from agent.core.forecast.history_replay.replay import PodLifetime
+from agent.core.forecast.history_replay.replay_records import PodLifetime
 from agent.core.forecast.history_replay.start_times import RecordedStart, StartTimes
 from agent.core.lifecycle.startup_durations import measure_startup
 from agent.core.state.cluster import ClusterState

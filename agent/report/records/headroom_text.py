@@ -14,7 +14,7 @@ from agent.core.forecast.history_replay.headroom_proposals import (
     HeadroomProposal,
     HeadroomTrial,
 )
-from agent.core.forecast.history_replay.replay import ReplayResult
+from agent.core.forecast.history_replay.replay_records import ReplayResult
 from agent.model import names
 from agent.model.kubernetes import Headroom, NodePool
 from agent.model.quantity import format_resources

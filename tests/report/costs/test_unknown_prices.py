@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.cli.commands.history import history_table
-from agent.core.forecast.history_replay.replay import ReplayResult
+from agent.core.forecast.history_replay.replay_records import ReplayResult
 from agent.report.costs import cost_text
 from agent.report.problems.daemon_problems import token_renewal_problem
 from agent.report.records.history_record import HistoryLine

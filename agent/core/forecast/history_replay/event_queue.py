@@ -1,8 +1,4 @@
-"""Holds the future events of a replay of recorded pods (see ``replay``), and the simulated clock.
-
-A *search* is a decision of the daemon that also looks for nodes to consolidate. Searches are slow, so at most one is
-scheduled at a time, and each is followed by a pause.
-"""
+"""Holds the future events of a replay of recorded pods (see ``replay``), and the simulated clock."""
 
 from datetime import datetime, timedelta
 from enum import Enum, auto
@@ -46,12 +42,9 @@ class EventQueue:
         """The simulated time. Only ``pop_batch`` advances it."""
         self._heap: list[Event] = []
         self._sequence = count()
-        self._next_search_at: datetime | None = None
-        """None if no search is scheduled."""
-        self._no_search_before = began
 
     def schedule(self, time: datetime, kind: EventKind, subject: str = "") -> None:
-        """Add an event. One in the past is due at once. For a search, use ``schedule_search``."""
+        """Add an event. One in the past is due at once. For a search, use ``DecisionTiming``."""
         heappush(self._heap, Event(time, next(self._sequence), kind, subject))
 
     def has_event_before(self, time: datetime) -> bool:
@@ -70,24 +63,3 @@ class EventQueue:
             self.now = max(self.now, event.time)
             batch.append(event)
         return batch
-
-    def schedule_search(self, time: datetime) -> None:
-        """Schedule a search at ``time`` or after the current pause, unless an earlier one is already scheduled."""
-        time = max(time, self._no_search_before)
-        if self._next_search_at is None or time < self._next_search_at:
-            self._next_search_at = time
-            self.schedule(time, EventKind.SEARCH)
-
-    def take_due_search(self) -> bool:
-        """Return whether the scheduled search is due. If so, it no longer counts as scheduled.
-
-        A ``SEARCH`` event alone does not say so, because it remains in the queue after an earlier search supersedes it.
-        """
-        if self._next_search_at is None or self._next_search_at > self.now:
-            return False
-        self._next_search_at = None
-        return True
-
-    def pause_searches(self, duration: timedelta) -> None:
-        """Make ``schedule_search`` postpone searches until this long from now. One that is scheduled still runs."""
-        self._no_search_before = self.now + duration

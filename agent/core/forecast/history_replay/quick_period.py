@@ -14,7 +14,7 @@ from math import sqrt
 from typing import Final, NamedTuple
 
 from agent.core.forecast.history_replay.event_queue import EVENT_BATCH_WINDOW
-from agent.core.forecast.history_replay.replay import PodLifetime
+from agent.core.forecast.history_replay.replay_records import PodLifetime
 
 DEFAULT_WORK_BUDGET: Final = 400
 """The default budget, in units of work."""

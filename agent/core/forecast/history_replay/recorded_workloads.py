@@ -43,7 +43,8 @@ def simulated_owner_uid(pod: Pod, *, has_moved: bool) -> str:
 def with_recorded_workloads(snapshot: Snapshot, began: datetime, backoffs: Backoffs) -> Snapshot:
     """Return the snapshot with Services and workloads for its pods, and with the daemon's stored state.
 
-    Each workload desires exactly the replicas that it has. ``began`` is the start of the replay.
+    Each workload desires exactly the replicas that it has. ``began`` is the start of the replay. The pods'
+    ``owner_uid`` comes from ``simulated_owner_uid``.
     """
     pods_by_digest: dict[str, list[Pod]] = {}
     for pod in snapshot.pods:
@@ -57,10 +58,11 @@ def with_recorded_workloads(snapshot: Snapshot, began: datetime, backoffs: Backo
         meta = Meta(digest, pods[0].meta.namespace, uid=f"deployment/{digest}", created_at=created_at)
         selector = (Requirement(names.RECORDED_WORKLOAD, "In", (digest,)),)
         services.append(Service(meta, "Service", selector))
-        # The arguments after the kind are the selector, the desired replicas and, for a ReplicaSet, its owner's UID.
-        workloads[meta.uid] = Workload(meta, "Deployment", (), len(pods))
+        workloads[meta.uid] = Workload(meta, "Deployment", (), replicas=len(pods))
         for owner_uid, replicas in Counter(pod.owner_uid for pod in pods).items():
-            workloads[owner_uid] = Workload(replace(meta, uid=owner_uid), "ReplicaSet", (), replicas, meta.uid)
+            workloads[owner_uid] = Workload(
+                replace(meta, uid=owner_uid), "ReplicaSet", (), replicas=replicas, owner_uid=meta.uid
+            )
 
     # A pod counts as moved if it was created within its owner's period in ``recent_moves``: here, the whole replay.
     moved_owner_uids = [_MOVED_WITHOUT_WORKLOAD_UID, *(uid for uid in workloads if uid.endswith(MOVED_SUFFIX))]

@@ -52,7 +52,7 @@ class StartTimes(msgspec.Struct, frozen=True):
         return bool(self.by_pool)
 
     def for_pool(self, pool: str) -> timedelta:
-        """Return the time from the decision to launch a node of this pool until pods are bound to it."""
+        """Return the time from the creation of a NodeClaim of this pool until its node accepts pods."""
         return timedelta(seconds=self.by_pool.get(pool, self.default_seconds))
 
 

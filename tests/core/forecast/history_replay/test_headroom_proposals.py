@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.forecast.history_replay.headroom_proposals import propose_headroom, replay_with_warm_up
-from agent.core.forecast.history_replay.replay import PodLifetime
+from agent.core.forecast.history_replay.replay_records import PodLifetime
 from agent.core.forecast.history_replay.start_times import StartTimes
 from agent.manifests.kinds.headroom_annotation import parse_headroom
 from agent.model import names

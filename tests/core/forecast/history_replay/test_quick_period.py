@@ -7,7 +7,7 @@ from agent.core.forecast.history_replay.quick_period import (
     PODS_AT_HALF_SPEED,
     choose_quick_period_start,
 )
-from agent.core.forecast.history_replay.replay import PodLifetime
+from agent.core.forecast.history_replay.replay_records import PodLifetime
 from tests.build import NOW, pod
 
 DAY = timedelta(days=1)

@@ -8,7 +8,8 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from agent.core.forecast.history_replay.replay import PodLifetime, ReplayResult, replay
+from agent.core.forecast.history_replay.replay import replay
+from agent.core.forecast.history_replay.replay_records import PodLifetime, ReplayResult
 from agent.model import names
 from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.inputs.snapshot import Snapshot

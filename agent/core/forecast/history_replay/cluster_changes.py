@@ -1,0 +1,223 @@
+"""Makes every change to the pods and nodes of a replay (see ``replay``), and schedules the events that follow from it.
+
+Until it ends, a pod is either pending or on a node, which may not have joined yet. A node accepts pods from its launch,
+awaits its drain once it is disrupted, and is gone after the drain.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import Final
+
+from msgspec.structs import replace
+
+from agent.core.consolidation.savings import UNDERUTILIZATION_POLICIES
+from agent.core.forecast.cluster_after_plan import predict_launched_node
+from agent.core.forecast.history_replay.decision_timing import DecisionTiming
+from agent.core.forecast.history_replay.event_queue import EventKind, EventQueue
+from agent.core.forecast.history_replay.recorded_workloads import simulated_owner_uid
+from agent.core.forecast.history_replay.replay_records import PodArrival, PodLifetime
+from agent.core.forecast.history_replay.replayed_cluster import ReplayedCluster
+from agent.core.forecast.history_replay.replayed_node import ReplayedNode
+from agent.core.scheduling.offerings import price_of
+from agent.core.state.backoffs import Backoffs
+from agent.core.state.cluster import ClusterState
+from agent.model.actions import Launch
+from agent.model.inputs.snapshot import Snapshot
+from agent.model.kubernetes import Pod
+from agent.model.names import ClaimName, NodeName, PodKey
+from agent.model.plan import Placement
+from agent.model.resources import ZERO
+
+_DELETION_RECORD_LAG: Final = timedelta(seconds=10)
+"""Pods end this much earlier than recorded. A deletion may be recorded late, and the next pod would then not fit."""
+
+
+class ClusterChanges:
+    """The only writer of a ``ReplayedCluster``. It also keeps the totals of what it has done."""
+
+    def __init__(
+        self,
+        initial_snapshot: Snapshot,
+        cluster: ReplayedCluster,
+        events: EventQueue,
+        timing: DecisionTiming,
+        lifetimes: Mapping[PodKey, PodLifetime],
+    ) -> None:
+        self._initial_state = ClusterState.of(initial_snapshot)
+        self._pools = {pool.name: pool for pool in initial_snapshot.pools}
+        self._cluster = cluster
+        self._events = events
+        self._timing = timing
+        self._lifetimes = lifetimes
+        self._began = events.now
+        self._node_by_pod: dict[PodKey, ReplayedNode] = {}
+        self._started_pods: set[PodKey] = set()
+        """The pods that have had a node at some time."""
+        self._arrivals: list[PodArrival] = []
+        self.launch_count = 0
+        self.eviction_count = 0
+        self.price_changes: list[tuple[datetime, int]] = [(self._began, 0)]
+
+    def arrivals(self, ended: datetime) -> Iterator[PodArrival]:
+        """Yield the wait of each pod that was created during the replay, including those that never got a node."""
+        yield from self._arrivals
+        for key, lifetime in self._lifetimes.items():
+            if key not in self._started_pods and self._began <= lifetime.created_at < ended:
+                waited_until = min(lifetime.ended_at or ended, ended)
+                yield PodArrival(lifetime, (waited_until - lifetime.created_at).total_seconds(), pool=None)
+
+    def node_of(self, key: PodKey) -> ReplayedNode | None:
+        """Return the pod's node, or None if the pod is pending or does not exist."""
+        return self._node_by_pod.get(key)
+
+    def create_pod(self, key: PodKey) -> None:
+        """Create a recorded pod, and put it on a node or leave it pending."""
+        pod = self._lifetimes[key].pod
+        _, _, name = key.rpartition("/")
+        meta = replace(pod.meta, name=name, uid=key, created_at=self._events.now)
+        owner_uid = simulated_owner_uid(pod, has_moved=False)
+        self._try_to_bind(key, replace(pod, meta=meta, owner_uid=owner_uid))
+
+    def end_pod(self, key: PodKey) -> None:
+        """Remove a running or pending pod, and offer its capacity to the pending pods."""
+        self._cluster.pending_pods.pop(key, None)
+        node = self._node_by_pod.pop(key, None)
+        if node is None:
+            return
+        node.remove_pod(key, self._events.now)
+        for pending_key, pending_pod in list(self._cluster.pending_pods.items()):
+            self._try_to_bind(pending_key, pending_pod)
+        self._schedule_node_checks(node)
+
+    def evict_replica(self, pod: Pod, backoffs: Backoffs) -> None:
+        """Make a running pod pending, and store the back-offs with which the daemon would remember that."""
+        self._cluster.backoffs |= backoffs
+        old_node = self._node_by_pod.pop(pod.key)
+        old_node.remove_pod(pod.key, self._events.now)
+        self._schedule_node_checks(old_node)
+        self._cluster.pending_pods[pod.key] = pod
+        self.eviction_count += 1
+
+    def place_pods(self, placements: Iterable[Placement], node_by_launch: Mapping[int, ReplayedNode]) -> None:
+        """Start the pending pods on their targets, and reserve capacity on new nodes for the pods that still run."""
+        for placement in placements:
+            if placement.launch is not None:
+                target = node_by_launch[placement.launch]
+            else:
+                target = self._cluster.nodes[NodeName(placement.node or "")]
+
+            if placement.pod in self._cluster.pending_pods:
+                self._start_pod(placement.pod, self._cluster.pending_pods[placement.pod], target)
+            elif placement.launch is not None and placement.pod in self._node_by_pod:
+                # The pod runs on its old node until that is drained. Other pods must not take its capacity meanwhile.
+                old_node = self._node_by_pod[placement.pod]
+                target.reserve(old_node.pods[placement.pod].requests)
+
+    def _try_to_bind(self, key: PodKey, pod: Pod) -> None:
+        """Start the pod on the node that kube-scheduler would choose, or make it pending if there is none."""
+        node = self._cluster.choose_node(pod, self._events.now)
+        if node is not None:
+            self._start_pod(key, pod, node)
+        elif key not in self._cluster.pending_pods:
+            self._cluster.pending_pods[key] = replace(
+                pod, node_name=None, phase="Pending", unschedulable=True, ready=False
+            )
+
+    def _start_pod(self, key: PodKey, pod: Pod, node: ReplayedNode) -> None:
+        """Run the pod on this node, as soon as the node has joined."""
+        starts_at = max(self._events.now, node.joined_at)
+        self._cluster.pending_pods.pop(key, None)
+        if key not in self._started_pods:
+            self._started_pods.add(key)
+            self._handle_first_start(key, pod, node, starts_at)
+        node.add_pod(key, pod, starts_at)
+        self._node_by_pod[key] = node
+        self._schedule_node_checks(node)
+
+    def _handle_first_start(self, key: PodKey, pod: Pod, node: ReplayedNode, starts_at: datetime) -> None:
+        """Record how long the pod has waited, and schedule its end."""
+        lifetime = self._lifetimes[key]
+        if lifetime.created_at >= self._began:
+            waited_seconds = (starts_at - lifetime.created_at).total_seconds()
+            self._arrivals.append(PodArrival(lifetime, waited_seconds, node.pool.name if node.pool else ""))
+        if lifetime.scheduled_at is None or lifetime.ended_at is None:
+            return
+
+        # A Job's pod runs for as long as recorded, whenever it starts. Other pods end at the recorded time.
+        runs_to_completion = pod.owner_kind == "Job" or pod.restart_policy != "Always"
+        if runs_to_completion:
+            duration = lifetime.ended_at - max(lifetime.scheduled_at, self._began)
+            ends_at = starts_at + duration
+        else:
+            ends_at = lifetime.ended_at
+        self._events.schedule(max(ends_at - _DELETION_RECORD_LAG, self._events.now), EventKind.POD_ENDED, key)
+
+    def launch(self, launch: Launch, start_time: timedelta) -> ReplayedNode:
+        """Add the launched node to the cluster, and return it. It joins after ``start_time``."""
+        self.launch_count += 1
+        pool_name = launch.draft.pool
+        joins_at = self._events.now + start_time
+        draft = replace(launch.draft, name=ClaimName(f"{pool_name}-{self.launch_count}"))
+        claim, node = predict_launched_node(self._initial_state, replace(launch, draft=draft), joins_at)
+        # The limit on the launch rate counts NodeClaims by their creation time.
+        claim = replace(claim, meta=replace(claim.meta, created_at=self._events.now))
+
+        pool = self._pools[pool_name]
+        new_node = self._cluster.add_node(node, joins_at, claim, pool, price_of(self._initial_state, claim))
+        # A node is for headroom if none of its planned pods is in the record, because those are then placeholders.
+        new_node.is_for_headroom = bool(launch.pods) and self._lifetimes.keys().isdisjoint(launch.pods)
+        return new_node
+
+    def replace_nodes(self, old_names: Iterable[NodeName], new_nodes: Sequence[ReplayedNode]) -> None:
+        """Stop scheduling pods to the old nodes, and drain them once all new ones have joined. Either may be empty."""
+        for node in new_nodes:
+            if node.reserved != ZERO:
+                # Scheduled before the drain, which may be due at the same time and whose pods need that capacity.
+                self._events.schedule(node.joined_at, EventKind.RELEASE_RESERVATION, node.name)
+            self._schedule_node_checks(node)
+        drain_at = max((node.joined_at for node in new_nodes), default=self._events.now)
+        for name in old_names:
+            self._cluster.nodes_awaiting_drain[name] = self._cluster.nodes.pop(name)
+            if drain_at > self._events.now:
+                self._events.schedule(drain_at, EventKind.DRAIN_NODE, name)
+            else:
+                self.drain(name)
+
+    def release_reservation(self, name: NodeName) -> None:
+        """Free what a new node has reserved for the pods of the nodes that it replaces, unless it is gone."""
+        if name in self._cluster.nodes:
+            self._cluster.nodes[name].release_reservation()
+
+    def drain(self, name: NodeName) -> None:
+        """Delete a removed node. Its pods move to other nodes or become pending; those without a controller end."""
+        node = self._cluster.nodes_awaiting_drain.pop(name)
+        for key, pod in node.pods.items():
+            self.eviction_count += 1
+            del self._node_by_pod[key]
+            if pod.owner_kind:
+                meta = replace(pod.meta, created_at=self._events.now)
+                owner_uid = simulated_owner_uid(pod, has_moved=True)
+                self._try_to_bind(key, replace(pod, meta=meta, owner_uid=owner_uid))
+        self.record_price()
+        # This also helps pods that were pending because of a limit, which the node no longer counts against.
+        if self._cluster.pending_pods:
+            self._timing.decide_now()
+        if node.pool is not None and node.pool.consolidation_policy in UNDERUTILIZATION_POLICIES:
+            self._timing.request_search(self._events.now)
+
+    def record_price(self) -> None:
+        """Add the total price of the nodes to ``price_changes``, if it has changed."""
+        price = self._cluster.price
+        _, last_price = self.price_changes[-1]
+        if price != last_price:
+            self.price_changes.append((self._events.now, price))
+
+    def _schedule_node_checks(self, node: ReplayedNode) -> None:
+        """Schedule a check of whether the node can be removed, for when its consolidateAfter runs out."""
+        pool = node.pool
+        if pool is None or pool.consolidate_after_seconds is None or node.name not in self._cluster.nodes:
+            return
+        if not node.pods:
+            self._events.schedule(node.consolidatable_at, EventKind.CHECK_IF_EMPTY, node.name)
+        elif pool.consolidation_policy in UNDERUTILIZATION_POLICIES:
+            self._timing.request_search(node.consolidatable_at)
