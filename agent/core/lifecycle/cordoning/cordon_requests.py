@@ -49,7 +49,7 @@ class CordonState(IntEnum):
 
 
 class CordonRequest(NamedTuple):
-    """One rule's request for one node. With CORDONED and EXCLUDED, two flags say how pods are kept off:
+    """One rule's request for one node. With CORDONED and EXCLUDED, two flags say how pods are kept off.
 
     by_cordon  by_taint  used by
     True       False     most rules

@@ -54,7 +54,7 @@ def with_outcome(cluster: ClusterState, baking: BakingState, record: BakeRecord)
     if failure := _bake_failure(cluster, baking, record, image):
         return replace(record, failure=failure, began_or_failed_at=cluster.snapshot.now)
     if image is None and _is_builder_missing(cluster, record):
-        # No builder ever ran, and the delay before the next bake counts from the request for it.
+        # The time is kept, so the delay before the next bake counts from the request for this builder.
         return replace(record, failure="EC2 does not list its builder")
     return record
 
