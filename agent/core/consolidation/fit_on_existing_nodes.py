@@ -13,7 +13,8 @@ from typing import Final
 
 import msgspec
 
-from agent.core.provisioning.node_or_zone_choice import PodPlacer
+from agent.core.provisioning.pod_assignment.domain_choice import place_group
+from agent.core.provisioning.pod_assignment.placer import PodPlacer
 from agent.core.provisioning.topology_domains.finder import DomainFinder
 from agent.core.scheduling.existing_nodes import ExistingNode
 from agent.core.scheduling.hostname_constraints import EMPTY_HOST, HostState
@@ -44,7 +45,7 @@ class _UndoRecord(msgspec.Struct):
 class PodMoveSimulator(PodPlacer):
     """A simulation of which pods are on which node. Call ``start_from`` once, and then ``try_drain`` for each node.
 
-    The base class chooses the nodes: ``_place_group`` takes pods out of ``waiting``, and calls ``_put_on_node``. That
+    ``place_group`` chooses the nodes, takes pods out of ``waiting``, and calls ``_put_on_node``. That
     changes the node's ``free`` and ``host_state``, the topology counters, and ``placed``.
     """
 
@@ -98,7 +99,7 @@ class PodMoveSimulator(PodPlacer):
         # Level 0 has all of the pods' scheduling preferences, and each further level has fewer.
         for level in range(len(self.groups[group_index].levels)):
             if self.waiting[group_index]:
-                self._place_group(group_index, level, _NO_NEW_NODES, [])
+                place_group(self, group_index, level, _NO_NEW_NODES, [])
         unplaced = self.waiting[group_index]
         self.waiting[group_index] = []
         return not unplaced
@@ -124,9 +125,7 @@ class PodMoveSimulator(PodPlacer):
         """Tell the cached node lists which nodes got capacity back in a rollback. They would skip them otherwise."""
         freed_nodes = {record.node.name: record.node for record in self._undo_log}
         freed_nodes[source_node.name] = source_node
-        for node_list_by_domain in self._suitable_nodes_cache.values():
-            for node_list in node_list_by_domain.values():
-                node_list.record_freed_capacity(freed_nodes.values())
+        self.record_freed_capacity(freed_nodes.values())
 
     def _topology_entries(self, group_index: int, node: ExistingNode) -> tuple[TableEntry, ...]:
         """Return the topology counters in which a pod of this group on this node is counted."""

@@ -14,7 +14,7 @@ serve these four:
 * Pods for which further nodes would not help: ``runaway_launches``, ``failing_workloads`` and ``gang_backoffs``.
 * What a NodePool can launch: ``instance_types``, ``node_overlays``, ``node_templates``, ``nodepool_fit`` and
   ``types_by_price``.
-* Where pods go, and on which instance types: ``node_or_zone_choice``, ``topology_domains`` and ``bin_packing``.
+* Where pods go, and on which instance types: ``pod_assignment``, ``topology_domains`` and ``bin_packing``.
 * How much may be launched: ``limits``, ``limit_admission``, ``limit_inputs``, ``limit_usage``, ``fair_shares``,
   ``capacity_reservations`` and ``placement_groups``.
 * The results: ``nodeclaims`` drafts the NodeClaims. ``unschedulable_reasons``, ``instance_type_mismatches`` and

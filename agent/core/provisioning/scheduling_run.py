@@ -18,7 +18,7 @@ from agent.core.provisioning.bin_packing.offering_index import (
     OfferingMask,
 )
 from agent.core.provisioning.limits import AllowedLaunch, LimitTracker
-from agent.core.provisioning.node_or_zone_choice import PodPlacer, PodsForNewNodes
+from agent.core.provisioning.pod_assignment.placer import PodPlacer, PodsForNewNodes
 from agent.core.provisioning.topology_domains.finder import DomainFinder
 from agent.core.scheduling.hostname_constraints import HostRule
 from agent.core.scheduling.input_and_result import SchedulingInput

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from enum import Enum, auto
 
 from agent.core.provisioning.limit_admission import admit_nodes
-from agent.core.provisioning.node_or_zone_choice import PodsForNewNodes
+from agent.core.provisioning.pod_assignment.placer import PodsForNewNodes
 from agent.core.provisioning.scheduler_steps.packing import Packing
 from agent.core.provisioning.scheduling_run import AssignedPods, NodeToLaunch, SchedulingRun
 

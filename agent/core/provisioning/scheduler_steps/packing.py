@@ -18,7 +18,7 @@ import msgspec
 from agent.core.provisioning.bin_packing.cheapest_nodes import solve_exactly, solve_heuristically
 from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, ResourceVector
 from agent.core.provisioning.bin_packing.problem import NewNode, PackingProblem, PodDemand
-from agent.core.provisioning.node_or_zone_choice import PodsForNewNodes
+from agent.core.provisioning.pod_assignment.placer import PodsForNewNodes
 from agent.core.provisioning.scheduling_run import SchedulingRun
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.hostname_constraints import HostRule

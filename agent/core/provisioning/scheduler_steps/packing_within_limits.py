@@ -13,7 +13,7 @@ import msgspec
 
 from agent.core.provisioning.bin_packing.offering_index import lowest_bit
 from agent.core.provisioning.fair_shares import order_pods_fairly
-from agent.core.provisioning.node_or_zone_choice import PodsForNewNodes
+from agent.core.provisioning.pod_assignment.placer import PodsForNewNodes
 from agent.core.provisioning.scheduler_steps.packing import Packing, pack
 from agent.core.provisioning.scheduling_run import SchedulingRun
 from agent.model.names import PodKey

@@ -12,8 +12,8 @@ from agent.core.provisioning.bin_packing.offering_index import (
     OfferingIndexInput,
 )
 from agent.core.provisioning.limits import LimitTracker
-from agent.core.provisioning.node_or_zone_choice import PodPlacer
 from agent.core.provisioning.node_templates import group_pools_by_weight, why_unusable
+from agent.core.provisioning.pod_assignment.placer import PodPlacer
 from agent.core.provisioning.scheduler_steps.known_targets import place_on_known_targets
 from agent.core.provisioning.scheduler_steps.selector_matching import match_pods
 from agent.core.provisioning.scheduling_run import SchedulingRun

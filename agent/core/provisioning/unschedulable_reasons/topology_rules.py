@@ -16,7 +16,8 @@ from typing import Final
 
 import msgspec
 
-from agent.core.provisioning.node_or_zone_choice import PodPlacer
+from agent.core.provisioning.pod_assignment.candidate_domains import reachable_domains
+from agent.core.provisioning.pod_assignment.placer import PodPlacer
 from agent.core.provisioning.topology_domains.finder import DomainFinder
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.preference_relaxation import PreferenceLevel
@@ -53,7 +54,7 @@ def explain_topology_failure(
                 "that runs a matching pod has capacity for this pod"
             )
 
-    locations = placer.reachable_domains(group_index, required_level_index, all_domains) if rules.keys else []
+    locations = reachable_domains(placer, group_index, required_level_index, all_domains) if rules.keys else []
     if not locations:
         return None
     if (key := _missing_topology_key(group.required_level, rules.keys, locations)) is not None:

@@ -1,0 +1,168 @@
+"""Finds the topology domains in which a group of identical pods could get an existing or a new node.
+
+* A *domain* has one label value for each topology key that matters to the group, such as ``("us-east-1a",)``. A group
+  without such keys has the single domain ``()``.
+* A *level* says which of a group's preferences apply: level 0 has all of them, and the last level has none.
+* A *selector* is the number that stands for a pod selector (see ``scheduling.selectors``).
+* A *host rule* holds the constraints on pods that share a node. Its ``affinity_selectors`` must each match a pod that
+  is already there. ``EMPTY_HOST`` is the state of a node without pods.
+* An affinity is *waived* while it matches the pod itself and no placed pod, so that the first such pod can go anywhere.
+"""
+
+from collections.abc import Collection
+from itertools import islice
+
+import msgspec
+
+from agent.core.provisioning.pod_assignment.placer import Attempt, PodPlacer, PodsForNewNodes
+from agent.core.provisioning.topology_domains.finder import DomainFinder, DomainOfferings
+from agent.core.provisioning.topology_domains.spread_filters import FutureNodes
+from agent.core.scheduling.equivalent_pods import PodGroup
+from agent.core.scheduling.existing_nodes import ExistingNode
+from agent.core.scheduling.hostname_constraints import EMPTY_HOST, NO_HOST_RULE, HostRule
+from agent.core.scheduling.node_list import NodeList
+from agent.core.scheduling.topology.rules import NodeDomains, TopologyRules
+
+
+class CandidateDomain(msgspec.Struct):
+    """A domain that one group's pods might go to, with its existing nodes and its offerings for new ones."""
+
+    topology_keys: tuple[str, ...]
+    values: NodeDomains
+    nodes: list[ExistingNode]
+    """The nodes that may have capacity, as a stack: the last one is used next, and is popped when it is full."""
+    offerings: DomainOfferings | None = None
+    """None if the group can get no new node here."""
+    assignment: PodsForNewNodes | None = None
+    """The group's pods that are assigned to new nodes here so far."""
+    affinity_capacity: int = 0
+    """How many of the pods that must be together could go here. It is 0 for groups without such an affinity."""
+
+    def advance_to_capacity(self, group: PodGroup, host_rule: HostRule) -> bool:
+        """Pop ``nodes`` until the last can take a pod of the group. Return whether one can, or a new node could."""
+        while self.nodes and not self.nodes[-1].count_fitting(group, host_rule, 1):
+            self.nodes.pop()
+        return bool(self.nodes) or self.offerings is not None
+
+    def overlaps(self, other: CandidateDomain) -> bool:
+        """Return whether the domains agree in all topology keys that both have."""
+        labels = dict(zip(self.topology_keys, self.values, strict=True))
+        other_labels = zip(other.topology_keys, other.values, strict=True)
+        return all(labels.get(key, value) == value for key, value in other_labels)
+
+
+class GroupTurn(msgspec.Struct):
+    """One group's turn to place its waiting pods at one level, with the rules that apply and the new nodes on offer."""
+
+    placer: PodPlacer
+    group_index: int
+    level: int
+    group: PodGroup
+    rules: TopologyRules
+    host_rule: HostRule
+    domains: DomainFinder
+    assignments: list[PodsForNewNodes]
+    """The assignments of all groups so far. This turn appends its own."""
+
+    @classmethod
+    def of(
+        cls, placer: PodPlacer, group_index: int, level: int, domains: DomainFinder, assignments: list[PodsForNewNodes]
+    ) -> GroupTurn:
+        """Return the turn of this group at this level."""
+        group = placer.groups[group_index]
+        rules = placer.topology_rules(group_index, level)
+        return cls(placer, group_index, level, group, rules, group.host_rules[level], domains, assignments)
+
+    @property
+    def waiting_count(self) -> int:
+        """How many of the group's pods are still waiting."""
+        return len(self.placer.waiting[self.group_index])
+
+    def allows_new_node(self) -> bool:
+        """Return whether the group's host rule allows one of its pods on a new node.
+
+        A pod that must share a node with other pods is allowed only if such pods are among the ``assignments``.
+        """
+        host_rule = self.host_rule
+        if host_rule.affinity_selectors:
+            met_selectors = set(self.rules.waived_selectors())
+            for assignment in self.assignments:
+                met_selectors.update(assignment.host_rule.matching_selectors)
+            if not met_selectors.issuperset(host_rule.affinity_selectors):
+                return False
+        # The affinity is checked above, and an empty node could never meet it. Only the rest of the rule is left.
+        return bool(EMPTY_HOST.count_fitting(without_affinity(host_rule, host_rule.affinity_selectors), 1))
+
+    def get_or_add_assignment(self, domain: CandidateDomain) -> PodsForNewNodes:
+        """Return the group's assignment for the domain. On first use, create it and append it to ``assignments``."""
+        if domain.assignment is None:
+            offerings = domain.offerings
+            assert offerings is not None
+            future_nodes = FutureNodes(self.domains.offering_indexes)
+            counters = self.rules.entries(
+                domain.values, lambda spread: future_nodes.passes_filter(offerings, spread.filter)
+            )
+            domain.assignment = PodsForNewNodes(
+                self.group_index, self.level, offerings, domain.values, self.host_rule, counters
+            )
+            self.assignments.append(domain.assignment)
+        return domain.assignment
+
+
+def reachable_domains(placer: PodPlacer, group_index: int, level: int, domains: DomainFinder) -> list[NodeDomains]:
+    """Return the domains in which a pod of the group could get a node, if it had no topology rules."""
+    return [domain.values for domain in candidate_domains(GroupTurn.of(placer, group_index, level, domains, []))]
+
+
+def candidate_domains(turn: GroupTurn) -> list[CandidateDomain]:
+    """Return the domains in which a pod of the group could get an existing or a new node."""
+    topology_keys = turn.rules.keys
+    candidates: dict[NodeDomains, CandidateDomain] = {}
+    for values, nodes in turn.placer.suitable_nodes(turn.group.rules, turn.level, topology_keys).items():
+        nodes_with_capacity = _first_nodes_with_capacity(turn, nodes)
+        if nodes_with_capacity:
+            candidates[values] = CandidateDomain(topology_keys, values, nodes_with_capacity[::-1])
+    if not turn.allows_new_node():
+        return list(candidates.values())
+
+    failed = turn.placer.failed_attempts
+    # The highest NodePool weight comes first, so each domain gets the offerings of the highest one that has any there.
+    for offerings_by_domain in turn.domains.launchable_for(turn.group, turn.level, topology_keys):
+        for values, offerings in offerings_by_domain.items():
+            if failed and Attempt(turn.group_index, turn.level, offerings.weight_rank, values) in failed:
+                continue
+            domain = candidates.setdefault(values, CandidateDomain(topology_keys, values, []))
+            if domain.offerings is None:
+                domain.offerings = offerings
+    return list(candidates.values())
+
+
+def _first_nodes_with_capacity(turn: GroupTurn, nodes: NodeList) -> list[ExistingNode]:
+    """Return the nodes that have the resources for a pod of the group.
+
+    For speed, the list ends when it has as many usable nodes as the group has waiting pods.
+    """
+    group = turn.group
+    host_rule = turn.host_rule
+    nodes_with_capacity = nodes.nodes_with_capacity(group.requests)
+    nodes_needed = turn.waiting_count
+    if host_rule is NO_HOST_RULE:
+        return list(islice(nodes_with_capacity, nodes_needed))
+    if host_rule.affinity_selectors or group.levels[turn.level].affinity:
+        return list(nodes_with_capacity)  # pods that must be together compare all nodes
+
+    first_nodes = []
+    for node in nodes_with_capacity:
+        first_nodes.append(node)
+        nodes_needed -= node.count_fitting(group, host_rule, 1)  # 0 if the host rule excludes the node
+        if nodes_needed <= 0:
+            break
+    return first_nodes
+
+
+def without_affinity(host_rule: HostRule, selectors: Collection[int]) -> HostRule:
+    """Return the host rule without its affinity to these selectors."""
+    if not selectors or not host_rule.affinity_selectors:
+        return host_rule
+    remaining = tuple(selector for selector in host_rule.affinity_selectors if selector not in selectors)
+    return msgspec.structs.replace(host_rule, affinity_selectors=remaining)

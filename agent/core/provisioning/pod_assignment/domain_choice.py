@@ -1,0 +1,91 @@
+"""Chooses a topology domain, such as a zone, for each waiting pod of one group of identical pods.
+
+* A *level* says which of a group's preferences apply: level 0 has all of them, and the last level has none.
+* A *host rule* holds the constraints on pods that share a node.
+* An affinity is *waived* while it matches the pod itself and no placed pod, so that the first such pod can go anywhere.
+  ``waived`` has the numbers of these affinities' pod selectors.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+
+from agent.core.provisioning.pod_assignment.candidate_domains import (
+    CandidateDomain,
+    GroupTurn,
+    candidate_domains,
+    without_affinity,
+)
+from agent.core.provisioning.pod_assignment.placer import PodPlacer, PodsForNewNodes
+from agent.core.provisioning.pod_assignment.self_affinity import place_on_one_node, with_affinity_capacities
+from agent.core.provisioning.topology_domains.finder import DomainFinder
+
+
+def place_group(
+    placer: PodPlacer, group_index: int, level: int, domains: DomainFinder, assignments: list[PodsForNewNodes]
+) -> None:
+    """Place the group's waiting pods, until none is left or the rules of this preference level allow no more.
+
+    Each goes to the best allowed domain. There it takes an existing node if one has capacity. Otherwise it is
+    recorded in ``assignments``, to get a new node.
+    """
+    turn = GroupTurn.of(placer, group_index, level, domains, assignments)
+    candidates = candidate_domains(turn)
+    if not candidates:
+        return
+    if waived := turn.rules.waived_selectors():
+        candidates = with_affinity_capacities(turn, candidates, waived)
+        must_share_node = not waived.isdisjoint(turn.host_rule.affinity_selectors)
+        if must_share_node:
+            candidates = place_on_one_node(turn, candidates)
+    _place_in_best_domains(turn, candidates)
+
+
+def _place_in_best_domains(turn: GroupTurn, candidates: Sequence[CandidateDomain]) -> None:
+    """Place waiting pods until no domain can take one. Each pass of the loop places at least one pod."""
+    placer = turn.placer
+    rules = turn.rules
+    while placer.waiting[turn.group_index]:
+        waived = rules.waived_selectors()
+        host_rule = without_affinity(turn.host_rule, waived)
+        global_minimums = rules.global_minimums()
+        usable = [
+            domain
+            for domain in candidates
+            if rules.allows(domain.values, global_minimums, waived)
+            and domain.advance_to_capacity(turn.group, host_rule)
+        ]
+        if not usable:
+            return
+        best = usable[0] if len(usable) == 1 else min(usable, key=partial(_rank, turn))
+
+        # With a spread or an affinity, each pod changes where the next one may go.
+        is_one_by_one = bool(waived) or not rules.can_place_in_bulk
+        pod_count = 1 if is_one_by_one else turn.waiting_count
+        if best.nodes:
+            node = best.nodes[-1]
+            placer.place_next(turn.group_index, turn.level, node, node.count_fitting(turn.group, host_rule, pod_count))
+        else:
+            placer.assign_next(turn.get_or_add_assignment(best), pod_count)
+
+
+def _rank(turn: GroupTurn, domain: CandidateDomain) -> tuple[object, ...]:
+    """Return the criteria for choosing a domain, in order of importance. Lower is better."""
+    broken_spreads, matching_pods = turn.rules.crowding(domain.values)
+    if domain.nodes or domain.offerings is None:
+        source_rank = 0
+        term_index = 0
+        price = 0.0
+    else:
+        source_rank = 1 + domain.offerings.weight_rank
+        term_index = domain.offerings.term_index
+        price = domain.offerings.relative_price
+    return (
+        -domain.affinity_capacity,  # pods that must be together go where most of them fit
+        source_rank,  # an existing node, then the NodePools from the highest weight down
+        broken_spreads,
+        term_index,  # earlier terms of the pod's node affinity are preferred
+        price,
+        matching_pods,
+        turn.placer.new_node_tally[domain.values],
+        [value or "" for value in domain.values],  # only to make the choice deterministic
+    )

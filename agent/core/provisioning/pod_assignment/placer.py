@@ -1,0 +1,176 @@
+"""Records where each pod of a scheduling run is: waiting, on an existing node, or assigned to get a new node.
+
+* A *group* is a set of identical pods. ``group_index`` is its index in ``PodPlacer.groups``.
+* A *level* says which of a group's preferences apply: level 0 has all of them, and the last level has none.
+* A *domain* has one label value for each topology key that matters to a group, such as ``("us-east-1a",)``.
+* A topology *counter* is the number of pods in one domain that a spread or (anti-)affinity rule selects.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from agent.core.provisioning.topology_domains.finder import DomainOfferings
+from agent.core.scheduling.equivalent_pods import PodGroup, PodRules
+from agent.core.scheduling.existing_nodes import ExistingNode
+from agent.core.scheduling.hostname_constraints import HostRule
+from agent.core.scheduling.node_list import NodeList
+from agent.core.scheduling.topology.rules import NodeDomains, TopologyRules
+from agent.core.scheduling.topology.tables import TableEntry, Topology, add_to_counts
+from agent.model.names import PodKey
+
+
+class PodsForNewNodes(msgspec.Struct):
+    """An *assignment*: pods of one group that are to get new nodes in one domain."""
+
+    group_index: int
+    level: int
+    domain_offerings: DomainOfferings
+    domain_values: NodeDomains
+    host_rule: HostRule
+    counters: tuple[TableEntry, ...]
+    """The topology counters that include these pods."""
+    pods_per_unit: int = 1
+    """How many of these pods must share a node. It is more than 1 only for pods with an affinity to each other."""
+    keys: list[PodKey] = []
+    """The pods. Each is included in ``counters``, so remove pods only through ``PodPlacer.unassign``."""
+
+
+class Attempt(NamedTuple):
+    """An attempt to get new nodes for a group in one domain, from the NodePools of one weight."""
+
+    group_index: int
+    level: int
+    weight_rank: int
+    domain_values: NodeDomains
+
+
+class PodPlacer(msgspec.Struct):
+    """Moves pods between ``waiting``, ``placed`` and the assignments, and keeps the topology counters up to date.
+
+    It does not check whether a pod may go where the caller puts it.
+    """
+
+    groups: Sequence[PodGroup]
+    topology: Topology
+    nodes: Sequence[ExistingNode]
+    """The nodes that may take pods, including those that are still launching. The list never changes."""
+    waiting: dict[int, list[PodKey]]
+    """By group index, the pods that are not assigned yet, sorted by name."""
+    placed: dict[PodKey, ExistingNode] = {}
+    """The pods that were placed on existing nodes."""
+    placement_order: dict[PodKey, None] = {}
+    """An ordered set of all assigned pods, whether on existing or new nodes, in the order of their assignment."""
+    failed_attempts: set[Attempt] = set()
+    new_node_tally: defaultdict[NodeDomains, int] = msgspec.field(default_factory=lambda: defaultdict(int))
+    """How many pods were ever assigned to new nodes in each domain, even if unassigned since. It only breaks ties."""
+    _rules_cache: dict[tuple[PodRules, int], TopologyRules] = {}
+    _suitable_nodes_cache: dict[tuple[object, ...], dict[NodeDomains, NodeList]] = {}
+
+    def topology_rules(self, group_index: int, level: int) -> TopologyRules:
+        """Return the topology rules for the group's pods at this preference level."""
+        pod_rules = self.groups[group_index].rules
+        key = (pod_rules, level)
+        if key not in self._rules_cache:
+            self._rules_cache[key] = TopologyRules.of(pod_rules, level, self.topology)
+        return self._rules_cache[key]
+
+    def last_level(self, group_index: int) -> int:
+        """Return the level at which only the group's required constraints apply."""
+        return len(self.groups[group_index].levels) - 1
+
+    def suitable_nodes(
+        self, rules: PodRules, level: int, topology_keys: tuple[str, ...]
+    ) -> dict[NodeDomains, NodeList]:
+        """Return the existing nodes whose labels and taints suit these pods, grouped by domain.
+
+        A launching node is left out if its value for one of the topology keys is not known yet.
+        """
+        constraints = rules.levels[level]
+        key = (ExistingNode.acceptance_key(rules, constraints), topology_keys)
+        if key not in self._suitable_nodes_cache:
+            nodes_by_domain: defaultdict[NodeDomains, list[ExistingNode]] = defaultdict(list)
+            for node in self.nodes:
+                if node.accepts(rules, constraints) and all(map(node.is_domain_settled, topology_keys)):
+                    nodes_by_domain[tuple(map(node.domain, topology_keys))].append(node)
+            self._suitable_nodes_cache[key] = {values: NodeList(nodes) for values, nodes in nodes_by_domain.items()}
+        return self._suitable_nodes_cache[key]
+
+    def record_freed_capacity(self, nodes: Collection[ExistingNode]) -> None:
+        """Tell the lists of ``suitable_nodes``, which skip full nodes, that these nodes have got capacity back."""
+        for node_list_by_domain in self._suitable_nodes_cache.values():
+            for node_list in node_list_by_domain.values():
+                node_list.record_freed_capacity(nodes)
+
+    # Existing nodes
+
+    def place_next(self, group_index: int, level: int, node: ExistingNode, pod_count: int) -> None:
+        """Place the group's first waiting pods on the node."""
+        self._put_on_node(group_index, level, node, self._take_waiting(group_index, pod_count))
+
+    def place_pod(self, group_index: int, node: ExistingNode, key: PodKey) -> None:
+        """Place one particular waiting pod of the group on the node."""
+        self.waiting[group_index].remove(key)
+        self.placement_order[key] = None
+        self._put_on_node(group_index, self.last_level(group_index), node, [key])
+
+    def place_unchecked(self, node_by_pod: Mapping[PodKey, ExistingNode]) -> None:
+        """Place waiting pods on the given nodes without any checks, because they already run or are planned there."""
+        self.placement_order.update(dict.fromkeys(node_by_pod))
+        for group_index, keys in self.waiting.items():
+            keys_by_node: defaultdict[str, list[PodKey]] = defaultdict(list)
+            for key in keys:
+                if key in node_by_pod:
+                    keys_by_node[node_by_pod[key].name].append(key)
+            for node_keys in keys_by_node.values():
+                node = node_by_pod[node_keys[0]]
+                self._put_on_node(group_index, self.last_level(group_index), node, node_keys)
+            if keys_by_node:
+                self.waiting[group_index] = [key for key in keys if key not in node_by_pod]
+
+    def _put_on_node(self, group_index: int, level: int, node: ExistingNode, keys: Sequence[PodKey]) -> None:
+        """Count the pods on the node. Every placement goes through here, so a subclass can extend it to see them."""
+        group = self.groups[group_index]
+        rules = self.topology_rules(group_index, level)
+        node.add_pods(group, group.host_rules[level], len(keys))
+        node_domain = tuple(map(node.domain, rules.keys))
+        counters = rules.entries(node_domain, lambda spread: spread.includes_node(node))
+        add_to_counts(counters, len(keys))
+        self.placed.update(dict.fromkeys(keys, node))
+
+    # New nodes
+
+    def assign_next(self, assignment: PodsForNewNodes, pod_count: int) -> None:
+        """Move the group's first waiting pods into the assignment, and count them in its domain."""
+        assignment.keys += self._take_waiting(assignment.group_index, pod_count)
+        add_to_counts(assignment.counters, pod_count)
+        self.new_node_tally[assignment.domain_values] += pod_count
+
+    def unassign(self, assignment: PodsForNewNodes, keys: Collection[PodKey]) -> None:
+        """Move these pods from the assignment back to ``waiting``, because no node was planned for them."""
+        removed = frozenset(keys)
+        assignment.keys = [key for key in assignment.keys if key not in removed]
+        self.waiting[assignment.group_index] = sorted([*self.waiting[assignment.group_index], *keys])
+        for key in keys:
+            del self.placement_order[key]
+        add_to_counts(assignment.counters, -len(keys))
+
+    def record_failed_attempt(self, assignment: PodsForNewNodes) -> None:
+        """Keep the group from getting this assignment again, because packing found no node for its pods."""
+        weight_rank = assignment.domain_offerings.weight_rank
+        self.failed_attempts.add(
+            Attempt(assignment.group_index, assignment.level, weight_rank, assignment.domain_values)
+        )
+
+    def forget_failed_attempts(self) -> None:
+        """Allow all assignments again. With more offerings, what has failed so far may succeed."""
+        self.failed_attempts.clear()
+
+    def _take_waiting(self, group_index: int, pod_count: int) -> list[PodKey]:
+        """Move the group's first pods from ``waiting`` to ``placement_order``, and return them."""
+        keys = self.waiting[group_index][:pod_count]
+        del self.waiting[group_index][:pod_count]
+        self.placement_order.update(dict.fromkeys(keys))
+        return keys
