@@ -11,9 +11,9 @@ import msgspec
 
 from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, lowest_bit
 from agent.core.provisioning.instance_type_mismatches import explain_no_types
+from agent.core.provisioning.launch_drafts.factory import LaunchFactory
 from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.node_templates import build_node_template, why_unready
-from agent.core.provisioning.nodeclaims import LaunchFactory
 from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.scheduling.daemonsets import build_daemonset_pods
 from agent.core.scheduling.requirements import Requirements

@@ -35,7 +35,7 @@ from agent.cli.daemon_settings import load_settings
 from agent.cli.kubeconfig_options import echo
 from agent.cli.options import settings_option
 from agent.cli.printing import terminal_width
-from agent.core.provisioning.nodeclaims import as_test_node
+from agent.core.provisioning.launch_drafts.edits import as_test_node
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError

@@ -17,7 +17,7 @@ from agent.core.consolidation.cpu_credits import CpuCreditEstimator, bar_from_t_
 from agent.core.consolidation.objections import NotWorthwhile, Objection, ObjectionCause
 from agent.core.consolidation.savings import ConsolidationCommand, Replacement, SavingsPolicy, total_price
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.provisioning.nodeclaims import with_cheaper_fallbacks
+from agent.core.provisioning.launch_drafts.cheaper_fallbacks import with_cheaper_fallbacks
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import Launch
 from agent.model.names import ClaimName

@@ -13,8 +13,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from agent.core.provisioning.bin_packing.lower_bound import price_lower_bound
 from agent.core.provisioning.bin_packing.offering_index import OfferingMask, union
 from agent.core.provisioning.bin_packing.problem import PodDemand
+from agent.core.provisioning.launch_drafts.edits import with_pods
+from agent.core.provisioning.launch_drafts.factory import LaunchFactory
 from agent.core.provisioning.limit_admission import add_fallbacks, zone_requirements
-from agent.core.provisioning.nodeclaims import LaunchFactory, with_pods
 from agent.core.provisioning.scheduling_run import SchedulingRun
 from agent.core.provisioning.unschedulable_reasons.explainer import UnschedulableExplainer
 from agent.core.provisioning.unschedulable_reasons.topology_rules import explain_topology_failure

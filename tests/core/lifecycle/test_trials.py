@@ -8,7 +8,7 @@ import pytest
 
 from agent.core.decide import decide
 from agent.core.lifecycle.protected_mode import JOIN_FAILURES_UNTIL_PROTECTED, ProtectedMode
-from agent.core.provisioning.nodeclaims import as_test_node
+from agent.core.provisioning.launch_drafts.edits import as_test_node
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, RegisterNode, SetProtectedMode
 from agent.model.ec2 import CapacityError

@@ -21,8 +21,8 @@ from agent.core.provisioning.baking.blockers import (
 )
 from agent.core.provisioning.baking.cycle import BakingCycle
 from agent.core.provisioning.baking.image_test_offerings import RATE_LIMITED, cheapest_launch
+from agent.core.provisioning.launch_drafts.edits import as_test_node
 from agent.core.provisioning.limits import LAUNCH_RATE_WINDOW
-from agent.core.provisioning.nodeclaims import as_test_node
 from agent.model import actions, names
 from agent.model.baking.records import BakeRecord
 from agent.model.ec2 import FleetOverride, NodeClass

@@ -10,9 +10,10 @@ import msgspec
 
 from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, OfferingMask
 from agent.core.provisioning.instance_type_mismatches import explain_no_types
+from agent.core.provisioning.launch_drafts.factory import LaunchFactory
+from agent.core.provisioning.launch_drafts.requirements_and_labels import to_spec_requirements
 from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.node_templates import build_node_template
-from agent.core.provisioning.nodeclaims import LaunchFactory, to_spec_requirements
 from agent.core.provisioning.static_pools.replica_offerings import admit_replicas
 from agent.core.provisioning.unschedulable_reasons.capacity_errors import (
     explain_capacity_errors,
