@@ -17,7 +17,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
-from agent.core.provisioning.provisioning_requests import active_requests, booked_for, find_ready_node_names
+from agent.core.provisioning.provisioning_requests.active import active_requests
+from agent.core.provisioning.provisioning_requests.bookings import booked_for
+from agent.core.provisioning.provisioning_requests.ready_capacity import find_ready_node_names
 from agent.core.scheduling.gangs import gang_name
 from agent.core.scheduling.pod_classification import find_pending_pods
 from agent.core.state.cluster import ClusterState

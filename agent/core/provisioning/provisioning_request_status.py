@@ -15,13 +15,9 @@ from typing import Final, Literal
 import msgspec
 
 from agent.core.provisioning.booked_nodes import plan_uncordons
-from agent.core.provisioning.provisioning_requests import (
-    CAPACITY_NOT_FOUND,
-    ActiveRequest,
-    active_requests,
-    booked_for,
-    find_ready_node_names,
-)
+from agent.core.provisioning.provisioning_requests.active import ActiveRequest, active_requests
+from agent.core.provisioning.provisioning_requests.bookings import booked_for
+from agent.core.provisioning.provisioning_requests.ready_capacity import CAPACITY_NOT_FOUND, find_ready_node_names
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import OpenNodes, WriteRequestStatus, object_ref

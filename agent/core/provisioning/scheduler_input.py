@@ -19,7 +19,7 @@ from agent.core.provisioning.input_preparation.nodes import (
 )
 from agent.core.provisioning.input_preparation.pods import prepare_pods
 from agent.core.provisioning.limit_inputs import recent_launch_times, stand_in_claims
-from agent.core.provisioning.provisioning_requests import with_bookings
+from agent.core.provisioning.provisioning_requests.bookings import with_bookings
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.offerings import capacity_errors_with_full_zones
 from agent.core.scheduling.volume_limits import VolumeLimits

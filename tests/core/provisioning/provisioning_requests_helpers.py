@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.core.forecast.cluster_after_plan import predict_launched_node
-from agent.core.provisioning.provisioning_requests import booked_for
+from agent.core.provisioning.provisioning_requests.bookings import booked_for
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.snapshot import Snapshot
