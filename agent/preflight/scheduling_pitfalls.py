@@ -14,7 +14,7 @@ from typing import Final
 from agent import wire
 from agent.core.forecast.missing_requests import describe_missing_requests, pods_without_memory_request
 from agent.core.provisioning.dedicated_job_nodes import JOB_NODE_TAINT, has_job_node_taint
-from agent.core.provisioning.runaway_launches import recurring_taints
+from agent.core.provisioning.undeclared_taints.pool_warnings import recurring_taints
 from agent.core.scheduling.do_not_disrupt import NODE_PROTECTIONS, POD_PROTECTIONS
 from agent.core.scheduling.taints import tolerates
 from agent.kube import api_paths

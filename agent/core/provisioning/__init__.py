@@ -11,7 +11,8 @@ serve these four:
   ``provisioning_requests``, ``provisioning_request_status`` and ``booked_nodes``.
 * Constraints and tolerations that are added to pods before scheduling: ``gang_placement``, ``dedicated_job_nodes``,
   ``consolidation_tolerations`` and ``worker_directories``.
-* Pods for which further nodes would not help: ``runaway_launches``, ``failing_workloads`` and ``gang_backoffs``.
+* Pods for which further nodes would not help: ``runaway_launches``, ``undeclared_taints``, ``failing_workloads`` and
+  ``gang_backoffs``.
 * What a NodePool can launch: ``instance_types``, ``node_overlays``, ``node_templates``, ``nodepool_fit`` and
   ``types_by_price``.
 * Where pods go, and on which instance types: ``pod_assignment``, ``topology_domains`` and ``bin_packing``.
