@@ -6,4 +6,6 @@
 * ``pool_obstacles``: a NodePool is ready, but launches nothing for the pod.
 * ``capacity_errors``: EC2 has recently failed to launch the suitable instance types.
 * ``topology_rules``: affinity, anti-affinity or topology spread leaves the pod no domain.
+
+``waiting_pods`` collects the reasons for all pods that a scheduling run has left without a node.
 """
