@@ -34,7 +34,8 @@ from agent.core.lifecycle.uncordoning import with_nominations
 from agent.core.provisioning import capacity_buffers, node_overlays
 from agent.core.provisioning.fair_shares import with_launch_order
 from agent.core.provisioning.image_baking import BakingPlan, plan_baking, with_baked_images
-from agent.core.provisioning.provisioner import ProvisioningResult, with_fleet_overrides
+from agent.core.provisioning.launch_drafts.fleet_overrides import with_fleet_overrides
+from agent.core.provisioning.provisioner import ProvisioningResult
 from agent.core.provisioning.provisioning_request_status import ProvisioningRequestUpdates, plan_request_updates
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.backoffs import Backoffs

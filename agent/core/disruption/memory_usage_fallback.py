@@ -68,7 +68,7 @@ def _unschedulable_pods(cluster: ClusterState, decision: Decision) -> set[PodKey
     """Return the pods that must have a new node and get none, perhaps because of their size."""
     provisioning, disruption = decision
     pod_keys = set(disruption.unschedulable_pods)
-    if not provisioning.result.failures:
+    if not provisioning.scheduled.failures:
         return pod_keys
 
     node_by_pod = {pod.key: pod.node_name for pod in provisioning.pods}
@@ -76,7 +76,7 @@ def _unschedulable_pods(cluster: ClusterState, decision: Decision) -> set[PodKey
     nodes_to_vacate = {
         node.name for removal, node in cluster.disruptions() if removal.claim and not removal.policy.is_consolidation
     }
-    for failure in provisioning.result.failures:
+    for failure in provisioning.scheduled.failures:
         node_name = node_by_pod.get(failure.pod)
         is_pending = node_name is None
         if node_name in nodes_to_vacate or (is_pending and _may_be_caused_by_size(failure)):

@@ -22,9 +22,9 @@ from agent.core.provisioning.bin_packing.offering_index import (
 )
 from agent.core.provisioning.bin_packing.pool_offerings import PoolOffering
 from agent.core.provisioning.launch_drafts.factory import LaunchFactory
+from agent.core.provisioning.launch_drafts.fleet_overrides import with_fleet_overrides
 from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.node_templates import why_unready
-from agent.core.provisioning.provisioner import with_fleet_overrides
 from agent.core.scheduling.daemonsets import build_daemonset_pods
 from agent.core.scheduling.offerings import can_boot_image, is_offering_allowed
 from agent.core.scheduling.requirements import type_labels
