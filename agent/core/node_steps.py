@@ -31,6 +31,7 @@ from agent.core.lifecycle import nodeclaims
 from agent.core.lifecycle.cordoning.cordon_requests import request_uncordon
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.state.cluster import ClusterState
+from agent.core.state.drained_workers import is_drained_fixed_worker
 from agent.core.state.node_health import UNHEALTHY
 from agent.model.actions import DeleteClaim
 from agent.model.commands import delete_node_command
@@ -159,7 +160,7 @@ def drain_fixed_worker(cluster: ClusterState, drains: DrainPlanner, node: Node) 
         return fixed_workers.next_step(cluster, drains, node)
 
     warning = _warn_node_not_removed(node, f"node {node.name} is not drained", blocker)
-    if fixed_workers.is_drained_fixed_worker(node):
+    if is_drained_fixed_worker(node):
         return warning  # It was already reported as safe to terminate, so it stays cordoned.
     return replace(warning, cordon_request=request_uncordon(warning.notices[0].reason))
 

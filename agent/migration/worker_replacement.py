@@ -29,7 +29,6 @@ from agent import wire
 from agent.core.decide import decide
 from agent.core.draining.drain_state import wait_timeout
 from agent.core.draining.failing_replacement_pods import stalled_move_warnings
-from agent.core.draining.fixed_workers import DRAIN_ANNOTATIONS, is_drained_fixed_worker
 from agent.core.draining.hand_overs.release_endings import end_releases
 from agent.core.draining.rollbacks import rollback_notices
 from agent.core.draining.rollbacks.phases import ROLLBACK_ANNOTATIONS
@@ -38,6 +37,7 @@ from agent.core.lifecycle.cordoning.cordons import build_cordon_write
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import CordonAnnotation, CordonReason, is_cordoned_by_other
 from agent.core.state.disruption_policies import REPLACED
+from agent.core.state.drained_workers import DRAIN_ANNOTATIONS, is_drained_fixed_worker
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now

@@ -20,8 +20,8 @@ from agent.aws.session import AwsSession
 from agent.cli.aws_session import short_reason
 from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, open_clients
 from agent.cli.planning.input_and_result import show_notes
-from agent.core.draining.fixed_workers import is_drained_fixed_worker
 from agent.core.forecast.fixed_workers.replacement_forecast import ReplacementForecast
+from agent.core.state.drained_workers import is_drained_fixed_worker
 from agent.join.existing_workers import read_unmanaged_nodes
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError

@@ -23,10 +23,10 @@ from functools import cached_property
 import msgspec
 
 from agent.aws.ebs_and_ipv4_prices import EbsAndIpv4Cost
-from agent.core.draining.fixed_workers import is_drained_fixed_worker
 from agent.core.forecast.fixed_workers.keep_reasons import KeepCause
 from agent.core.forecast.missing_requests import pods_without_memory_request
 from agent.core.memory_usage.effective_requests import with_used_memory
+from agent.core.state.drained_workers import is_drained_fixed_worker
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
 from agent.report import status_document

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Final
 
-from agent.core.draining.fixed_workers import drain_completion_time, is_drained_fixed_worker, is_uncordoned_after_drain
+from agent.core.state.drained_workers import drain_completion_time, is_drained_fixed_worker, is_uncordoned_after_drain
 from agent.model import names
 from agent.model.commands import protect_nodes
 from agent.model.inputs.snapshot import Snapshot

@@ -20,10 +20,10 @@ import msgspec
 from agent.core.disruption.methods.repair import tripped_circuit_breakers
 from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.disruption_blockers.nodepool_budgets import allowed_disruptions
-from agent.core.draining.fixed_workers import is_drained_fixed_worker
 from agent.core.scheduling.pod_classification import is_expendable
 from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState
+from agent.core.state.drained_workers import is_drained_fixed_worker
 from agent.model import names
 from agent.model.commands import delete_node_command
 from agent.model.kubernetes import Node, NodeClaim, Pod

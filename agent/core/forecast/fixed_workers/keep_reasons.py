@@ -11,7 +11,6 @@ from typing import Final
 
 from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.draining.eviction_order import CRITICAL_PRIORITY_CLASSES
-from agent.core.draining.fixed_workers import is_drained_fixed_worker
 from agent.core.draining.workloads.data_left_behind import describe_data_left_behind
 from agent.core.draining.workloads.disposable_pods import mark_disposable_commands
 from agent.core.draining.workloads.pod_storage import loses_data_on_eviction, sign_of_data
@@ -22,6 +21,7 @@ from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.scheduling.taints import tolerates
 from agent.core.state.cluster import ClusterState
+from agent.core.state.drained_workers import is_drained_fixed_worker
 from agent.model import names
 from agent.model.kubernetes import Node, Pod, Taint
 
