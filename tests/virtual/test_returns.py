@@ -182,7 +182,7 @@ def test_a_replica_gets_back_although_another_nodes_replica_has_failed_on_its_ol
         cluster.world.until(lambda: home["db"] not in cordoned(cluster), 4 * MINUTE, 1)
         # Drains evict other pods than databases during a rollback. This one takes the capacity of the first replica.
         cluster.world.components.prefers = lambda node, _pod: 9.0 * (name_of(node) == home["db"])
-        with patch.object(replica_roles, "is_single_database", return_value=False):
+        with patch.object(replica_roles, "may_be_single_database", return_value=False):
             cluster.world.until(lambda: not cluster.nodes_of("queue"), MINUTE, 1)
         cluster.run(7 * MINUTE)
         assert [cluster.nodes_of(name) for name in home] == [[node] for node in home.values()]

@@ -16,7 +16,7 @@ from datetime import datetime, timedelta
 
 from agent.core.draining.drain_state import Drain
 from agent.core.draining.evictions.removal import EVICTION_DURATION, shutdown_time
-from agent.core.draining.workloads.replica_roles import is_single_database
+from agent.core.draining.workloads.replica_roles import may_be_single_database
 from agent.core.draining.workloads.service_endpoints import services_of
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import DELETED
@@ -36,7 +36,7 @@ def forced_eviction_time(cluster: ClusterState, drain: Drain, pod: Pod) -> datet
     is_reclaimed = drain.disruption.is_reclaimed  # EC2 takes the instance within minutes, as after a spot notice
     lead_time = _time_to_stop(cluster, pod, drain_duration, is_reclaimed)
 
-    is_background_worker = not (services_of(cluster, pod) or is_single_database(cluster, pod))
+    is_background_worker = not (services_of(cluster, pod) or may_be_single_database(cluster, pod))
     if is_background_worker:
         # It stops before the node's databases do, so that its last writes reach them. No request fails because of that.
         database_time = cluster.once(_time_to_stop_databases, drain.node.name, drain_duration, is_reclaimed)
@@ -87,6 +87,6 @@ def _time_to_stop_databases(
     cluster: ClusterState, node_name: NodeName, drain_duration: timedelta, is_reclaimed: bool
 ) -> timedelta:
     """Return the longest time that a single-replica database on the node needs to stop, or zero if there is none."""
-    databases = (pod for pod in cluster.pods_by_node.get(node_name, ()) if is_single_database(cluster, pod))
+    databases = (pod for pod in cluster.pods_by_node.get(node_name, ()) if may_be_single_database(cluster, pod))
     stop_times = (_time_to_stop(cluster, pod, drain_duration, is_reclaimed) for pod in databases)
     return max(stop_times, default=timedelta())

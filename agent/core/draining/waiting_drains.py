@@ -13,9 +13,9 @@ from enum import Enum, auto
 
 from agent.core.draining.current_drains import drain_of
 from agent.core.draining.drain_state import Drain
+from agent.core.draining.evictions.lasting_protection import is_pod_protected
 from agent.core.draining.evictions.pod_blockers import only_replica_blocker
 from agent.core.draining.load_balancers import late_requests
-from agent.core.draining.next_evictions import is_pod_protected
 from agent.core.draining.rollbacks.termination_delay import rollback_blocker
 from agent.core.draining.workloads import awaited_replacements, longhorn_replicas
 from agent.core.state import node_health

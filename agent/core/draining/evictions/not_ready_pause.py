@@ -4,7 +4,7 @@ from datetime import timedelta
 
 from agent.core.draining import delay_warnings
 from agent.core.draining.drain_state import Drain, DrainBlocker
-from agent.core.draining.next_evictions import PODS_REPORT_WITHIN
+from agent.core.draining.evictions.lasting_protection import PODS_REPORT_WITHIN
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.state.cluster import ClusterState
 from agent.model import names

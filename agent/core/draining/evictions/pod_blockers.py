@@ -53,7 +53,7 @@ def single_database_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> Dr
     unplanned_deadlines = cluster.once(awaited_replacements.unplanned_replacement_deadlines)
     is_rolling_back = cluster.once(current_rollbacks).is_in_progress
     awaits_other_pod = unready_replacement or unplanned_deadlines or is_rolling_back
-    if not awaits_other_pod or not replica_roles.is_single_database(cluster, pod):
+    if not awaits_other_pod or not replica_roles.may_be_single_database(cluster, pod):
         return None
 
     if unready_replacement is not None:

@@ -30,7 +30,7 @@ def is_only_replica_wanted(cluster: ClusterState, pod: Pod) -> bool:
     return desired_count <= 1
 
 
-def is_single_database(cluster: ClusterState, pod: Pod) -> bool:
+def may_be_single_database(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether the pod is the only replica of a StatefulSet, or of a workload with a PersistentVolumeClaim."""
     if not (pod.owner_kind == "StatefulSet" or pod.claims):
         return False
