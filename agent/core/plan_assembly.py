@@ -21,9 +21,11 @@ from agent.core.disruption_blockers.failed_moves import (
     evicted_requests,
 )
 from agent.core.draining import full_node_taints
+from agent.core.draining.crowded_out.detection import find_crowded_out_pods
+from agent.core.draining.crowded_out.eviction import evict_killed_pods
+from agent.core.draining.crowded_out.planning import consolidation_backoffs
 from agent.core.draining.load_balancers import exclusion
 from agent.core.draining.memory_leaks import failures_with_leak_advice, leak_records
-from agent.core.draining.out_of_memory_pods import consolidation_backoffs, find_crowded_out_pods
 from agent.core.draining.rollbacks import rollback_steps
 from agent.core.exception_barrier import ExceptionBarrier
 from agent.core.existing_nodes import ExistingResult
@@ -168,7 +170,8 @@ def _actions_in_order(
         disruptions = exclusion.with_exclusion_deferred(cluster, disrupted.actions)
     actions += disruptions
     with barrier.guard("nodes that are short of memory"):
-        actions += full_node_taints.actions(cluster, disrupted.scheduled)
+        actions += full_node_taints.update_taints(cluster, disrupted.scheduled.placements)
+        actions += evict_killed_pods(cluster, disrupted.scheduled)
     with barrier.guard("replicas on one node"):
         actions += separation_actions(cluster, disrupted.separation)
 

@@ -23,8 +23,8 @@ from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption_blockers.blocker import START_DELAYING_KINDS
 from agent.core.disruption_blockers.candidates import as_candidate
 from agent.core.disruption_blockers.node_blockers import find_blockers
+from agent.core.draining.crowded_out.planning import crowded_out_pods_to_plan
 from agent.core.draining.load_balancers.targets import is_load_balancer_target, why_last_target
-from agent.core.draining.out_of_memory_pods import crowded_out_pods_to_plan
 from agent.core.draining.workloads.awaited_replacements import consolidation_paused_until
 from agent.core.scheduling.pod_classification import pods_launched_for
 from agent.model import names

@@ -20,6 +20,6 @@ Other packages ask ``drain_cancellation`` whether to cancel a drain, and ``waiti
 ``undoable_deletions`` says whether the node of a deleted NodeClaim can still be kept.
 
 Pods are also evicted from nodes that are not being removed: see ``dead_nodes``, and for nodes that run out of memory
-``out_of_memory_pods``, ``full_node_taints``, ``untainted_full_workers`` and ``memory_leaks``.
+the subpackage ``crowded_out``, ``full_node_taints``, ``untainted_full_workers`` and ``memory_leaks``.
 The subpackage ``workloads`` describes replicas, Services and storage for all of these.
 """

@@ -47,6 +47,11 @@ class KubeletEviction(msgspec.Struct, frozen=True, gc=False, omit_defaults=True)
     revision: PodRevision = ("", "")
     """Shows whether a rollout has replaced the pod since."""
 
+    @property
+    def node_memory_mib(self) -> int | None:
+        """The memory of the node's instance type, or None if that is not known."""
+        return int(self.node_mib) if self.node_mib.isdecimal() else None
+
 
 class MemoryPeak(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The highest memory use on one day (UTC), of a workload's median pod or of one pod. Stored by position."""

@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from agent.core.draining.crowded_out.detection import replaces_failed_pod, why_not_movable
 from agent.core.draining.memory_leaks import LEAK_FIX, describe_leak, find_leaks
-from agent.core.draining.out_of_memory_pods import is_replacement_of_victim, why_not_movable
 from agent.core.forecast.low_memory_requests import LowRequest, find_low_requests
 from agent.core.memory_usage.leaks import find_fixed_leaks
 from agent.core.memory_usage.safety_margin import MIB, recommend_request_mib
@@ -225,7 +225,7 @@ def _prices_of_nodes_for_leak(cluster: ClusterState, plan: Plan, workload: str) 
     """
     victims = [victim for victim in _all_victims(plan) if victim.workload_key == workload]
     pods = pods_by_workload(cluster.snapshot).get(workload, ())
-    leaking_pods = [pod for pod in pods if not victims or is_replacement_of_victim(pod, victims[-1])]
+    leaking_pods = [pod for pod in pods if not victims or replaces_failed_pod(pod, victims[-1])]
     leaking_keys = {pod.key for pod in leaking_pods}
     placements = [placement for placement in plan.placements if placement.pod in leaking_keys]
 

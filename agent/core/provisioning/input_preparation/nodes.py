@@ -9,7 +9,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from agent.core.draining.out_of_memory_pods import crowded_nodes
+from agent.core.draining.crowded_out.planning import crowded_nodes
 from agent.core.lifecycle.pod_network_readiness import nodes_with_broken_network
 from agent.core.scheduling.taints import awaits_taint_removal, has_just_joined, is_about_to_be_removed
 from agent.core.scheduling.volume_limits import VolumeLimits

@@ -1,0 +1,1 @@
+"""Moves pods that repeatedly run out of their node's memory: ``detection``, then ``planning``, then ``eviction``."""
