@@ -1,11 +1,14 @@
-"""Makes drains evict only a few at a time of the pods that use more memory than they request.
+"""Paces the eviction of pods that use more memory than they request, so that they do not overfill one node.
 
-kube-scheduler sees only requests. It may send all such pods to one node, and does so if the other nodes have the taint
-of ``full_node_taints``. So the memory of the pods in transit is limited to what the fullest untainted target node has
-free. A pod is in transit from its eviction until its replacement has a node. The taints are then updated before the
-next pods follow.
+kube-scheduler sees only requests, so it may send all such pods to the same node. Joinery steers it away from full nodes
+with a PreferNoSchedule taint (``full_node_taints``), but can set that only after pods have arrived.
 
-Pacing ends handOverSeconds after the pods could begin to move. It does not apply to a dead or a reclaimed instance.
+So the memory in transit is limited to what the fullest untainted target node has free. A pod is in transit from its
+eviction until its replacement has a node. For example, with 5 GiB free and pods of 2 GiB, two pods are evicted. The
+others follow once those two have arrived and the taints are updated.
+
+In a hand-over, a pod is not evicted but released from its ReplicaSet, and runs until its replacement is ready.
+Pacing does not apply to a dead or a reclaimed instance.
 """
 
 from collections.abc import Sequence
@@ -44,15 +47,10 @@ class MemoryPacer:
         self._placements = placements
 
         pods = _under_requesting_pods(cluster)
+        targets = self._possible_target_nodes(pods)
         self._bytes_in_transit = sum(pod.requests.memory_bytes for pod in pods if self._is_in_transit(pod))
-
-        target_nodes = self._possible_target_nodes(pods)
-        untainted_targets = (node for node in target_nodes.values() if not node.has_memory_full_taint)
-        # If all targets are tainted, the limit is 0, and pods move one at a time.
-        self._limit_bytes = min((free_bytes(cluster, node) for node in untainted_targets), default=0)
-
-        outdated_nodes = full_node_taints.nodes_with_outdated_taint(cluster, planned) if target_nodes else ()
-        self._has_outdated_target_taint = any(node.name in target_nodes for node in outdated_nodes)
+        self._limit_bytes = _least_free_bytes(cluster, targets)
+        self._are_taints_outdated = _has_outdated_taint(cluster, planned, targets)
 
     def admit(self, drain: Drain, pods: Sequence[Pod]) -> tuple[list[Pod], list[DrainBlocker]]:
         """Return those of the pods that may be evicted now, and a list with one blocker if others have to wait.
@@ -65,15 +63,9 @@ class MemoryPacer:
             return list(pods), []
 
         paced_pods = [pod for pod in pods if self._is_paced(drain, pod)]
-        deferred_pods: list[Pod] = []
-        for pod in sorted(paced_pods, key=lambda pod: -pod.unrequested_memory_bytes):
-            bytes_with_pod = self._bytes_in_transit + pod.requests.memory_bytes
-            # With nothing in transit, a pod of any size may move, so that the drain makes progress.
-            exceeds_limit = self._bytes_in_transit != 0 and bytes_with_pod > self._limit_bytes
-            if self._has_outdated_target_taint or exceeds_limit:
-                deferred_pods.append(pod)
-            else:
-                self._bytes_in_transit = bytes_with_pod
+        paced_pods.sort(key=lambda pod: -pod.unrequested_memory_bytes)
+        # With a wrong taint, even a single pod may land on a full node.
+        deferred_pods = paced_pods if self._are_taints_outdated else self._reserve_up_to_limit(paced_pods)
         if not deferred_pods:
             return list(pods), []
 
@@ -83,6 +75,18 @@ class MemoryPacer:
             "evicted before it are rescheduled, to avoid overloading a node"
         )
         return admitted_pods, [DrainBlocker(message, next_at=now + SCHEDULED_WITHIN)]
+
+    def _reserve_up_to_limit(self, pods: Sequence[Pod]) -> list[Pod]:
+        """Count each pod that fits within the limit as in transit, and return the others."""
+        over_limit: list[Pod] = []
+        for pod in pods:
+            bytes_with_pod = self._bytes_in_transit + pod.requests.memory_bytes
+            # With nothing in transit, a pod of any size may move, so that the drain makes progress.
+            if self._bytes_in_transit == 0 or bytes_with_pod <= self._limit_bytes:
+                self._bytes_in_transit = bytes_with_pod
+            else:
+                over_limit.append(pod)
+        return over_limit
 
     def _possible_target_nodes(self, pods: Sequence[Pod]) -> dict[NodeName, Node]:
         """Return the nodes on which the pods may land, by name. Empty if none of them has a ready target node."""
@@ -101,7 +105,8 @@ class MemoryPacer:
     def _pacing_ends_at(self, drain: Drain) -> datetime:
         """Return when pacing ends. It has to, because a webhook may reject an eviction or a taint forever.
 
-        The time counts from when the newest target node became ready, so that a slow boot does not use it up.
+        It lasts for ``wait_timeout`` (the setting handOverSeconds), counted from when the newest target node became
+        ready, so that a slow boot does not use it up.
         """
         began_at = drain.began_at
         for pod in drain.pods_to_move:
@@ -132,6 +137,18 @@ class MemoryPacer:
             return False
         # A StatefulSet creates the replacement only when the old pod is gone.
         return pod.owner_kind == "StatefulSet" or now - deletion_requested_at(pod, now) < SCHEDULED_WITHIN
+
+
+def _least_free_bytes(cluster: ClusterState, targets: dict[NodeName, Node]) -> int:
+    """Return the free memory of the fullest untainted target. If all are tainted, 0: pods then move one at a time."""
+    return min((free_bytes(cluster, node) for node in targets.values() if not node.has_memory_full_taint), default=0)
+
+
+def _has_outdated_taint(cluster: ClusterState, planned: tuple[Placement, ...], targets: dict[NodeName, Node]) -> bool:
+    """Return whether the taint has yet to be added to one of the targets, or removed from one."""
+    if not targets:
+        return False
+    return any(node.name in targets for node in full_node_taints.nodes_with_outdated_taint(cluster, planned))
 
 
 def _under_requesting_pods(cluster: ClusterState) -> list[Pod]:
