@@ -143,7 +143,8 @@ def fixes_for_obstacles(causes: Iterable[DowntimeCause]) -> list[SuggestedFix]:
         return []
     edits = dict.fromkeys(cause.edit for cause in non_pdb_causes if cause.edit)  # without duplicates, in order
     if SuggestedEdit.ADD_PROBE in edits or SuggestedEdit.RELAX_AFFINITY in edits:
-        edits.pop(SuggestedEdit.ALLOW_HAND_OVER, None)  # editing the template creates a new pod, which is young enough
+        # ALLOW_HAND_OVER is the edit for the cause OLD_POD. Editing the template replaces the old pod anyway.
+        edits.pop(SuggestedEdit.ALLOW_HAND_OVER, None)
     if SuggestedEdit.ENABLE_HAND_OVER in edits:
         edits.pop(SuggestedEdit.GRANT_POD_PATCH, None)  # both run `joinery install`
 

@@ -162,4 +162,4 @@ def _declares_its_memory(pods: Collection[Pod], victims: Sequence[KubeletEvictio
     """Return whether the workload has pods, and each has a memory limit or requests as much as any victim used."""
     peak_bytes = max((victim.used_bytes for victim in victims), default=0)
     # A peak of 0 means that no victim is remembered. No request counts as sufficient then.
-    return bool(pods) and all(pod.limit_bytes or 0 < peak_bytes <= pod.requested_bytes for pod in pods)
+    return bool(pods) and all(pod.limit_bytes != 0 or (0 < peak_bytes <= pod.requested_bytes) for pod in pods)
