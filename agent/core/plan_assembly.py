@@ -170,8 +170,8 @@ def _actions_in_order(
         disruptions = exclusion.with_exclusion_deferred(cluster, disrupted.actions)
     actions += disruptions
     with barrier.guard("nodes that are short of memory"):
-        actions += full_node_taints.update_taints(cluster, disrupted.scheduled.placements)
-        actions += evict_killed_pods(cluster, disrupted.scheduled)
+        taint_changes = full_node_taints.update_taints(cluster, disrupted.scheduled.placements)
+        actions += [*taint_changes, *evict_killed_pods(cluster, disrupted.scheduled)]
     with barrier.guard("replicas on one node"):
         actions += separation_actions(cluster, disrupted.separation)
 
