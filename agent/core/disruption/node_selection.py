@@ -39,6 +39,20 @@ class Selection(NamedTuple):
     """Why other nodes were rejected, by NodeClaim name. A node that is merely over its pool's budget has no entry."""
 
 
+class _Screening(NamedTuple):
+    """The simulated removal of all nodes at once, without maxNodes, maxPricePerHour and launchesPerMinute."""
+
+    viable: list[Candidate]
+    """The nodes that were not stuck, or only for lack of capacity, which a smaller set may avoid."""
+    blockers: dict[ClaimName, DisruptionBlocker]
+    """Why each stuck node was stuck."""
+
+    @property
+    def viable_best_first(self) -> list[Candidate]:
+        not_stuck = [c for c in self.viable if c.claim.name not in self.blockers]
+        return not_stuck + [c for c in self.viable if c.claim.name in self.blockers]
+
+
 def select_voluntary(
     plan: DisruptionPlanBuilder, reason: ReasonCode, unblocked: Sequence[Candidate], excluded_targets: Collection[str]
 ) -> Selection:
@@ -57,40 +71,40 @@ def select_voluntary(
 def _select_other_or_fewer(
     plan: DisruptionPlanBuilder, reason: ReasonCode, unblocked: Sequence[Candidate], excluded_targets: Collection[str]
 ) -> Selection:
-    """Try the most promising nodes together, and then a few others one by one, until an attempt succeeds."""
-    viable, blockers = _screen_without_limits(plan, reason, unblocked)
-    # The nodes that were not stuck in the screening get the budget first.
-    promising = plan.budgets.select_within_budgets(sorted(viable, key=lambda c: c.claim.name in blockers), reason)
-    # The first promising node is left out: if all stay stuck, the halving below ends by trying that node alone.
-    alternatives = [c for c in viable if c not in promising[:1] and plan.budgets.find_blocker(c.pool, reason) is None]
+    """Try the most promising nodes together, and then a few others one by one, until some can be replaced."""
+    screening = _screen_without_limits(plan, reason, unblocked)
+    promising = plan.budgets.select_within_budgets(screening.viable_best_first, reason)
+    alternatives = _alternatives_to(promising, screening.viable, plan, reason)
+    sets_to_try = [promising, *([c] for c in _worth_trying_alone(alternatives))] if promising else []
 
-    attempt = _shrink_until_replaceable(plan, reason, promising, excluded_targets)
-    blockers |= attempt.blockers
-    for candidate in _worth_trying_alone(alternatives):
-        if not attempt.blockers:
-            break  # the last attempt has succeeded, or had no node to try
-        attempt = _shrink_until_replaceable(plan, reason, [candidate], excluded_targets)
+    blockers = dict(screening.blockers)
+    for nodes in sets_to_try:
+        attempt = _shrink_until_replaceable(plan, reason, nodes, excluded_targets)
+        if attempt.chosen:
+            return _with_blockers_of_others(attempt, blockers)
         blockers |= attempt.blockers
-
-    for candidate in attempt.chosen:
-        blockers.pop(candidate.claim.name, None)  # it was stuck only together with other nodes
-    if not attempt.chosen:
-        for candidate in alternatives:
-            blockers.setdefault(candidate.claim.name, _not_tried_blocker(candidate))
-    return Selection(attempt.chosen, attempt.simulation, blockers)
+    not_tried = {c.claim.name: _not_tried_blocker(c) for c in alternatives if c.claim.name not in blockers}
+    return Selection([], plan.empty_simulation(), blockers | not_tried)
 
 
-def _screen_without_limits(
-    plan: DisruptionPlanBuilder, reason: ReasonCode, nodes: Sequence[Candidate]
-) -> tuple[list[Candidate], dict[ClaimName, DisruptionBlocker]]:
-    """Simulate all nodes without the launch limits. Return (nodes still worth trying, blockers of the stuck nodes).
-
-    The launch limits are maxNodes, maxPricePerHour and launchesPerMinute. A node that is stuck only for lack of
-    capacity is in both results, because it may be replaceable in a smaller set.
-    """
+def _screen_without_limits(plan: DisruptionPlanBuilder, reason: ReasonCode, nodes: Sequence[Candidate]) -> _Screening:
     stuck = plan.simulate(nodes, reason, apply_limits=False).stuck
     viable = [c for c in nodes if c.claim.name not in stuck or stuck[c.claim.name].outlook is Outlook.TEMPORARY]
-    return viable, {name: obstacle.blocker for name, obstacle in stuck.items()}
+    return _Screening(viable, {name: obstacle.blocker for name, obstacle in stuck.items()})
+
+
+def _alternatives_to(
+    promising: Sequence[Candidate], viable: Sequence[Candidate], plan: DisruptionPlanBuilder, reason: ReasonCode
+) -> list[Candidate]:
+    """Return the viable nodes that a budget allows, except the one that is left if ``promising`` is halved to one."""
+    return [c for c in viable if c not in promising[:1] and plan.budgets.find_blocker(c.pool, reason) is None]
+
+
+def _with_blockers_of_others(selection: Selection, blockers: Mapping[ClaimName, DisruptionBlocker]) -> Selection:
+    """Return the selection with the ``blockers`` of earlier attempts, except those of the nodes that it has chosen."""
+    chosen_names = {c.claim.name for c in selection.chosen}
+    of_others = {name: blocker for name, blocker in blockers.items() if name not in chosen_names}
+    return Selection(selection.chosen, selection.simulation, of_others)
 
 
 def _shrink_until_replaceable(
@@ -98,7 +112,7 @@ def _shrink_until_replaceable(
 ) -> Selection:
     """Drop the stuck nodes, or the second half if all are stuck, until the rest can be replaced.
 
-    The result has blockers only if the attempt fails, which means that even the last node was stuck.
+    If even the last node is stuck, none is chosen, and the blockers are those of that last simulation.
     """
     while True:
         simulation = plan.simulate(nodes, reason, excluded_targets=excluded_targets)
@@ -142,8 +156,7 @@ def select_forceful(
     for candidate in _worth_trying_alone(c for c in unblocked if not c.gangs):
         alone = _drop_waiting_nodes(cluster, simulate, [candidate], {})
         if alone.chosen:
-            del together.blockers[candidate.claim.name]  # no node was chosen there, so each has an entry
-            return Selection(alone.chosen, alone.simulation, together.blockers)
+            return _with_blockers_of_others(alone, together.blockers)
     return together
 
 
