@@ -13,7 +13,7 @@ The other modules, by topic:
 * Nodes that take no pods from consolidation: ``consolidation_targets``.
 * Too little capacity for a replacement: the package ``terminate_first``, ``memory_usage_fallback``.
 * Taints and cordons that prepare a disruption: the package ``waiting_for_jobs``, ``empty_node_taints``,
-  ``job_node_taints``, ``cordon_for_database_operators``.
+  ``job_node_taints``, the package ``switchovers``.
 * Deleted objects whose node has data: ``deleted_nodeclaims``, ``deleted_nodes_with_data``.
 * Undoing the deletion of a NodeClaim: ``returning_nodes``.
 * Replicas that share one node: the package ``separation``, ``colocation_notes``.

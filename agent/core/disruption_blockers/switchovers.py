@@ -2,7 +2,7 @@
 
 A database operator then moves its primary away (``BlockerKind.PDB``). Longhorn moves its replicas (``NODE_POD_PDB``),
 which the PDB of a *node pod* protects: a pod that an operator or a storage driver runs for one node.
-``disruption.cordon_for_database_operators`` requests the cordon.
+``disruption.switchovers.cordon_for_database_operators`` requests the cordon.
 """
 
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker

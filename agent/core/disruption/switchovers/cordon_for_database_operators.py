@@ -13,19 +13,25 @@ from the requests made here, and lifts a cordon for which there is no request. S
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
-from datetime import datetime, timedelta
-from typing import Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from typing import NamedTuple
 
 from agent.core.disruption.plan_builder import DisruptionPlanBuilder
+from agent.core.disruption.switchovers.ongoing_attempts import (
+    Attempt,
+    Failed,
+    Untouched,
+    Waiting,
+    cordon_timeout,
+    find_attempts,
+    outcome_of,
+)
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.node_blockers import find_blockers
 from agent.core.disruption_blockers.switchovers import should_try_switchover
-from agent.core.draining.pod_destinations import PodPlacements
 from agent.core.draining.workloads import longhorn_replicas
-from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.lifecycle.cordoning.cordon_requests import UNCHANGED, CordonRequest, CordonState, request_uncordon
-from agent.core.scheduling.displaced_pods import standbys_beside_primary
 from agent.core.scheduling.eviction_rules import (
     pdbs_blocking_eviction,
     pdbs_with_unseen_evictions,
@@ -33,18 +39,12 @@ from agent.core.scheduling.eviction_rules import (
 )
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state import backoffs
-from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
-from agent.core.state.cordon_annotations import CordonReason, cordon_reason_of, cordon_time_for
+from agent.core.state.cordon_annotations import cordon_reason_of
 from agent.core.state.disruption_policies import policy_of
 from agent.model.actions import EvictPod, object_ref
-from agent.model.inputs.stored_state import Backoff
-from agent.model.kubernetes import Node, NodeClaim
-from agent.model.reasons import Reason, ReasonCode, format_duration
-
-_USUAL_TIMEOUT: Final = timedelta(minutes=10)
-"""How long a node stays cordoned, unless Longhorn needs longer. Also how far ahead a cordon time is plausible."""
+from agent.model.reasons import BlockedNode, Reason, ReasonCode, format_duration
 
 
 class SwitchoverPlan(NamedTuple):
@@ -56,114 +56,51 @@ class SwitchoverPlan(NamedTuple):
     """The evictions of standbys that share their primary's node."""
     backoffs: Backoffs
     """A new back-off for each node whose attempt has just failed."""
+    recheck_times: tuple[datetime, ...]
+    """When the ongoing attempts time out."""
 
 
-class _CordonedNode(NamedTuple):
-    claim: NodeClaim
-    node: Node
-    since: datetime
-
-
-def plan_switchovers(plan: DisruptionPlanBuilder) -> SwitchoverPlan:
-    """Return which nodes to cordon for a switchover, and which to uncordon because none has happened in time."""
-    cluster = plan.cluster
+def plan_switchovers(plan: DisruptionPlanBuilder, blocked: Sequence[BlockedNode]) -> SwitchoverPlan:
+    """Return which ``blocked`` nodes to cordon, and which nodes to uncordon because no switchover came in time."""
     cordon_requests: dict[str, CordonRequest] = {}
     evictions: list[EvictPod] = []
     new_backoffs = Backoffs()
+    recheck_times: list[datetime] = []
 
-    cordoned = list(_cordoned_nodes(cluster))
-    for claim, node, since in cordoned:
-        cordon_requests[node.name] = UNCHANGED
-        if claim.name in plan.disrupted or claim.name in cluster.snapshot.busy:
-            continue
-        times_out_at = since + _timeout(cluster, node)
-        # A user can end the attempt early, by uncordoning the node or by pausing Joinery.
-        if cluster.snapshot.now < times_out_at and node.unschedulable and not cluster.snapshot.configmap.paused:
-            plan.findings.recheck_times.append(times_out_at)
-            evictions += _standby_evictions(plan, claim, node)
-            continue
+    attempts = list(find_attempts(plan.cluster))
+    for attempt in attempts:
+        match outcome_of(plan, attempt):
+            case Untouched():
+                cordon_requests[attempt.node.name] = UNCHANGED
+            case Waiting(times_out_at, standby_evictions):
+                cordon_requests[attempt.node.name] = UNCHANGED
+                evictions += standby_evictions
+                recheck_times.append(times_out_at)
+            case Failed(backoff, is_recorded):
+                cordon_requests[attempt.node.name] = request_uncordon(backoff.reason)
+                if not is_recorded:
+                    new_backoffs[attempt.claim.name] = backoff
 
-        backoff = backoffs.find_last(cluster.snapshot, BackoffKind.SWITCHOVER, claim.name)
-        # `_next_backoff` stores an attempt's cordon time as `failed_at`. If that is `since`, this failure is counted
-        # already, and only the uncordon is retried.
-        if backoff is None or backoff.failed_at != since:
-            backoff = _next_backoff(cluster, node, since, backoff)
-            new_backoffs[claim.name] = backoff
-        cordon_requests[node.name] = request_uncordon(backoff.reason)
-
-    cordon_requests |= _new_cordons(plan, cordoned)
-    return SwitchoverPlan(
-        cordon_requests, tuple(evictions), backoffs.by_stored_key(BackoffKind.SWITCHOVER, new_backoffs)
-    )
+    cordon_requests |= _new_cordons(plan, blocked, attempts)
+    stored_backoffs = backoffs.by_stored_key(backoffs.BackoffKind.SWITCHOVER, new_backoffs)
+    return SwitchoverPlan(cordon_requests, tuple(evictions), stored_backoffs, tuple(recheck_times))
 
 
-def _cordoned_nodes(cluster: ClusterState) -> Iterator[_CordonedNode]:
-    """Yield the nodes that Joinery has cordoned for a switchover, and is not disrupting yet."""
-    now = cluster.snapshot.now
-    for claim in cluster.snapshot.claims:
-        node = cluster.node_of(claim)
-        if node is None or cordon_reason_of(node, claim) is not CordonReason.SWITCHOVER or claim.is_being_removed:
-            continue
-        since = cordon_time_for(node, claim, CordonReason.SWITCHOVER)
-        # The time is in an annotation, which a kubelet may edit. An implausible one counts as timed out.
-        if since is None or since > now + _USUAL_TIMEOUT:
-            since = now - _timeout(cluster, node)
-        yield _CordonedNode(claim, node, since)
-
-
-def _timeout(cluster: ClusterState, node: Node) -> timedelta:
-    """Return how long the node stays cordoned. Longhorn may first have to rebuild the replicas of earlier nodes."""
-    if longhorn_replicas.is_protected_with_data(cluster, node.name):
-        return longhorn_replicas.REBUILD_TIMEOUT
-    return _USUAL_TIMEOUT
-
-
-def _next_backoff(cluster: ClusterState, node: Node, cordoned_at: datetime, previous: Backoff | None) -> Backoff:
-    """Return the node's back-off after an attempt without a switchover."""
-    kind = BackoffKind.SWITCHOVER
-    retry_at = backoffs.end_after_failure(cluster.snapshot.now, kind, previous)
-    message = (
-        f"node {node.name} was cordoned at {cordoned_at:%H:%M} UTC so that a database or storage operator could move "
-        f"pods off it, but the node still could not be removed; Joinery retries at {retry_at:%Y-%m-%d %H:%M} UTC, or "
-        "after `joinery resume`"
-    )
-    return backoffs.after_failure(cluster, kind, previous, Reason(kind.code, message), failed_at=cordoned_at)
-
-
-def _standby_evictions(plan: DisruptionPlanBuilder, claim: NodeClaim, node: Node) -> list[EvictPod]:
-    """Return the eviction of at most one standby that shares its primary's node, as that prevents a switchover.
-
-    The standby needs a ready node to move to, and all members of its database must be ready.
-    """
-    cluster = plan.cluster
-    for pod in standbys_beside_primary(cluster, node):
-        if not is_active(pod):
-            continue
-        replicas = replicas_of(cluster, pod.owner_uid)
-        new_node = PodPlacements.of(cluster, plan.scheduled).ready_targets.get(pod.key)
-        if new_node is not None and new_node.name != node.name and replicas.ready_count >= replicas.size:
-            reason = Reason(
-                "Switchover",
-                f"standby pod {pod.key} is evicted from node {node.name}, so that the database's primary can "
-                "switch over to a standby on another node",
-            )
-            return [EvictPod(reason, object_ref(pod.meta), node.name, claim.name)]
-    return []
-
-
-def _new_cordons(plan: DisruptionPlanBuilder, already_cordoned: list[_CordonedNode]) -> dict[str, CordonRequest]:
+def _new_cordons(
+    plan: DisruptionPlanBuilder, blocked: Sequence[BlockedNode], attempts: Sequence[Attempt]
+) -> dict[str, CordonRequest]:
     """Return the requests that cordon further nodes, by node name, as far as the disruption budgets allow."""
     cluster = plan.cluster
-    cordoned_per_pool = Counter(entry.claim.pool for entry in already_cordoned)
+    cordoned_per_pool = Counter(attempt.claim.pool for attempt in attempts)
     nodes_with_pods = {c.node.name for c in plan.candidates if c.pods}
-    is_switchover_ongoing = any(entry.node.name in nodes_with_pods for entry in already_cordoned)
+    is_switchover_ongoing = any(attempt.node.name in nodes_with_pods for attempt in attempts)
 
     def lacks_ec2_deadline(entry: tuple[Candidate, ReasonCode]) -> bool:
         _, reason = entry
         return policy_of(reason).ec2_deadline is None
 
     cordon_requests: dict[str, CordonRequest] = {}
-    for candidate, reason in sorted(_nodes_blocked_by_operators(plan), key=lacks_ec2_deadline):
+    for candidate, reason in sorted(_nodes_blocked_by_operators(plan, blocked), key=lacks_ec2_deadline):
         # An operator needs an uncordoned node to switch over to, so only one node with pods is cordoned at a time.
         if candidate.pods and (is_switchover_ongoing or _has_eviction_under_way(cluster, candidate)):
             continue
@@ -178,11 +115,13 @@ def _new_cordons(plan: DisruptionPlanBuilder, already_cordoned: list[_CordonedNo
     return cordon_requests
 
 
-def _nodes_blocked_by_operators(plan: DisruptionPlanBuilder) -> Iterator[tuple[Candidate, ReasonCode]]:
+def _nodes_blocked_by_operators(
+    plan: DisruptionPlanBuilder, blocked: Sequence[BlockedNode]
+) -> Iterator[tuple[Candidate, ReasonCode]]:
     """Yield the uncordoned nodes whose only blockers a cordon may lift, each with the reason for its disruption."""
     cluster = plan.cluster
     reasons_by_node: defaultdict[str, list[ReasonCode]] = defaultdict(list)
-    for entry in plan.findings.blocked:
+    for entry in blocked:
         reasons_by_node[entry.node].append(entry.reason)
 
     for candidate in plan.candidates:
@@ -227,7 +166,7 @@ def _cordon_request(cluster: ClusterState, candidate: Candidate, reason: ReasonC
     blocker = "Longhorn" if longhorn_replicas.is_node_protected(cluster, node.name) else "a PodDisruptionBudget"
     message = (
         f"node {node.name} should be removed, but {blocker} blocks the drain; the node is cordoned for "
-        f"{format_duration(_timeout(cluster, node).total_seconds())}, so that a database or storage operator can move "
-        "pods off it"
+        f"{format_duration(cordon_timeout(cluster, node).total_seconds())}, so that a database or storage operator "
+        "can move pods off it"
     )
     return CordonRequest(CordonState.CORDONED, Reason(reason, message), evictions=evictions)

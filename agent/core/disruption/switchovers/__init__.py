@@ -1,0 +1,1 @@
+"""Lets an operator move its protected pods off a node. Start with ``cordon_for_database_operators``."""
