@@ -2,8 +2,9 @@
 
 Start with ``disrupt``, the entry point. It runs the disruption methods in ``methods`` (drift, expiration,
 consolidation and so on). Each adds its decisions to a shared ``plan_builder``, and asks ``simulation`` where a node's
-pods would run without it. ``replacements`` follows up in later cycles, until the replacements are ready. The drain
-itself is in ``core.draining``, and the rules that protect a node are in ``core.disruption_blockers``.
+pods would run without it. ``replacements`` follows up in later cycles, until the replacements are ready, and
+``follow_up`` handles the nodes that stay. The drain itself is in ``core.draining``, and the rules that protect a node
+are in ``core.disruption_blockers``.
 
 The other modules, by topic:
 

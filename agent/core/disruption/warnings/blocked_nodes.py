@@ -37,14 +37,14 @@ class _DeadNode(NamedTuple):
     warn_at: datetime
 
 
-def blocked_node_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
+def blocked_node_warnings(plan: DisruptionPlanBuilder, blocked: Sequence[BlockedNode]) -> Iterator[Notice]:
     """Yield the warnings about blocked nodes, about data in closed pools, and about each pool's waste.
 
     Also requests a cycle for when the warning about a dead node is due.
     """
     cluster = plan.cluster
     blocked_by_node: dict[str, list[BlockedNode]] = {}
-    for entry in plan.findings.blocked:
+    for entry in blocked:
         blocked_by_node.setdefault(entry.node, []).append(entry)
     for candidate in plan.candidates:
         dead_node = _dead_node(cluster, candidate)
