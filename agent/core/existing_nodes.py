@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from agent.core.admission.certificate_requests import plan_csr_reviews
 from agent.core.admission.serving_certificates import notices as serving_notices
 from agent.core.disruption import rebalance_recommendations
-from agent.core.disruption.deleted_nodeclaims import unblock_pool_deletions
 from agent.core.disruption.oversized_job_nodes import shrink_times
 from agent.core.disruption_blockers.recently_moved_pods import recent_moves
 from agent.core.draining import (
     target_group_membership,
 )
+from agent.core.draining.deleted_pools.foreground_deletion import unblock_pool_deletions
 from agent.core.draining.deleted_pools.stuck_nodes import deleted_pool_warnings
 from agent.core.draining.drain_steps import DrainPlanner
 from agent.core.draining.hand_overs import release_endings

@@ -16,10 +16,7 @@ Each check for data applies the same rules (``find_data_blockers``). The checks 
 from msgspec.structs import replace
 
 from agent.core.disruption import deleted_nodes_with_data
-from agent.core.disruption.deleted_nodeclaims import (
-    annotate_wait_for_data,
-    find_deletion_blocker,
-)
+from agent.core.disruption.deleted_nodeclaims import annotate_wait_for_data, find_deletion_blocker
 from agent.core.disruption.returning_nodes import release_if_superseded, return_to_pool
 from agent.core.disruption_blockers.blocker import DisruptionBlocker
 from agent.core.disruption_blockers.data_blockers import find_data_blocker

@@ -6,4 +6,5 @@ node that Joinery did not launch. A node that waits is not cordoned; otherwise a
 would stay Pending.
 
 ``waiting_pods`` says which pods wait, ``paused_drains`` when the whole drain does, and ``stuck_nodes`` tells the user.
+``foreground_deletion`` lets the NodePool object go meanwhile.
 """
