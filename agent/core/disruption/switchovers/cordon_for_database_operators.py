@@ -39,6 +39,7 @@ from agent.core.scheduling.eviction_rules import (
 )
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state import backoffs
+from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import cordon_reason_of
@@ -82,7 +83,7 @@ def plan_switchovers(plan: DisruptionPlanBuilder, blocked: Sequence[BlockedNode]
                     new_backoffs[attempt.claim.name] = backoff
 
     cordon_requests |= _new_cordons(plan, blocked, attempts)
-    stored_backoffs = backoffs.by_stored_key(backoffs.BackoffKind.SWITCHOVER, new_backoffs)
+    stored_backoffs = backoffs.by_stored_key(BackoffKind.SWITCHOVER, new_backoffs)
     return SwitchoverPlan(cordon_requests, tuple(evictions), stored_backoffs, tuple(recheck_times))
 
 

@@ -93,7 +93,7 @@ def outcome_of(plan: DisruptionPlanBuilder, attempt: Attempt) -> Untouched | Wai
     if snapshot.now < times_out_at and not is_ended_by_user:
         return Waiting(times_out_at, _standby_evictions(plan, claim, node))
 
-    previous = backoffs.find_last(snapshot, backoffs.BackoffKind.SWITCHOVER, claim.name)
+    previous = backoffs.find_last(snapshot, BackoffKind.SWITCHOVER, claim.name)
     if previous is not None and _records_failure_of(previous, attempt):
         return Failed(previous, is_recorded=True)
     return Failed(_next_backoff(plan.cluster, node, cordoned_at, previous), is_recorded=False)
