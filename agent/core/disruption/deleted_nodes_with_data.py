@@ -63,15 +63,22 @@ def _is_exempt(cluster: ClusterState, node: Node, pod: Pod) -> bool:
     """Return whether evicting the pod would be pointless, or would lose work or data."""
     if pod.is_tied_to_node or pod.is_finished or must_finish(cluster.snapshot, pod):
         return True
-    if _eviction_would_lose_data(cluster, node, pod):
+    if _has_data_while_running(cluster, node, pod):
         return True
     return bool(why_eviction_is_unsafe(cluster, pod))  # an eviction would run it twice on a shared volume
 
 
 def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, node: Node) -> ReconcileResult:
-    """Return this cycle's actions and cordon request for a node with data whose NodeClaim is deleted."""
+    """Return this cycle's actions and cordon request for a node with data whose NodeClaim is deleted.
+
+    The first that applies:
+
+    1. A drain began before the data blocked it: suspend that drain.
+    2. Only the NodeClaim is deleted: stay in service.
+    3. A pod with data restarts: uncordon. This ends when it is stuck terminating, is bound, or no longer fits here.
+    4. Otherwise: cordon, and then evict the pods that are not exempt.
+    """
     not_drained = Reason(_REASON_CODE, f"node {node.name} is not drained, because data blocks its removal")
-    # A drain may have begun before the data blocked it. It is suspended first, and only a later cycle goes on below.
     is_ordinary_drain_running = claim.condition("Drained") is not None and not is_drain_suspended(claim)
     if is_ordinary_drain_running:
         return suspend_drain_step(claim, not_drained, _REASON_CODE)
@@ -89,7 +96,7 @@ def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, nod
 
 def _partial_drain_step(cluster: ClusterState, drains: DrainPlanner, node: Node) -> ReconcileResult:
     """Return the request to cordon the node or, once it is cordoned, the evictions of the pods that are not exempt."""
-    drain = drains.by_node.get(node.name)
+    drain = drains.by_node.get(node.name)  # None if `find_partial_drain` has found nothing to evict
     reason = Reason(
         _REASON_CODE,
         f"node {node.name} is being deleted, but holds local data, so Joinery evicts only the pods that do not need "
@@ -125,7 +132,7 @@ def _terminating_pod_with_data(cluster: ClusterState, node: Node) -> Pod | None:
     """Return a terminating pod whose replacement would start elsewhere, without its data, if the node were cordoned."""
     for pod in cluster.pods_by_node.get(node.name, ()):
         is_terminating = pod.meta.deleted_at is not None and must_stop_before_termination(pod, cluster.snapshot.now)
-        if is_terminating and pod.restart_policy == "Always" and _replacement_could_miss_data(cluster, node, pod):
+        if is_terminating and pod.restart_policy == "Always" and _has_data_while_terminating(cluster, node, pod):
             return pod
     return None
 
@@ -137,39 +144,39 @@ def _pending_pod_with_data(cluster: ClusterState, node: Node) -> Pod | None:
     for pod in cluster.unbound_pods:
         if not is_active(pod) or pod.is_tied_to_node:
             continue
-        has_data = _has_left_data(cluster, node, pod, is_workload_running=pod.owner_uid in running_owners)
+        has_data = _has_data_while_pending(cluster, node, pod, is_workload_running=pod.owner_uid in running_owners)
         if has_data and pod_fits_node(cluster, pod, node, taints_if_uncordoned):
             return pod
     return None
 
 
-# Which data counts depends on whether the pod is running, terminating or pending.
+# Which data ties a pod to the node:
+#
+#                                     running   terminating   pending
+#   memory, emptyDir                  yes       no (1)        no
+#   hostPath directory                yes       yes           if recorded for this node (2)
+#   local volume without `pvc_key`    yes       yes           yes
+#   local volume with `pvc_key`       yes       no (3)        yes
+#
+# (1) It ends with the pod in any case.
+# (2) The pod has not run yet, so its spec does not show on which node the files are.
+# (3) The replacement can run nowhere else, so it stays pending, and counts then.
 
 
-def _eviction_would_lose_data(cluster: ClusterState, node: Node, pod: Pod) -> bool:
-    """Return whether a running pod has data here: in a hostPath directory, memory, an emptyDir or a local volume."""
+def _has_data_while_running(cluster: ClusterState, node: Node, pod: Pod) -> bool:
     if has_host_path_data(pod, cluster.disposable) or loses_data_on_eviction(cluster, pod):
         return True
     return any(volume.is_claimed_by(pod) for volume in cluster.local_volumes.get(node.name, ()))
 
 
-def _replacement_could_miss_data(cluster: ClusterState, node: Node, pod: Pod) -> bool:
-    """Return whether a terminating pod has data on the node's disks that does not bind its replacement to this node.
-
-    Memory and emptyDirs do not count, because they end with the pod in any case. Nor does a volume with a ``pvc_key``:
-    its users can run nowhere else, so the replacement stays pending, and ``_has_left_data`` finds it.
-    """
+def _has_data_while_terminating(cluster: ClusterState, node: Node, pod: Pod) -> bool:
     if has_host_path_data(pod, cluster.disposable):
         return True
     return any(volume.is_claimed_by(pod) and not volume.pvc_key for volume in cluster.local_volumes.get(node.name, ()))
 
 
-def _has_left_data(cluster: ClusterState, node: Node, pod: Pod, *, is_workload_running: bool) -> bool:
-    """Return whether a pending pod has a local volume here, or a hostPath directory that is recorded for this node.
-
-    The pod has not run yet, so a hostPath in its spec does not show on which node the files are.
-    """
-    # If its workload still runs here, the pending pod is an additional replica, which has left no files here.
-    may_have_files = not is_workload_running or bool(pinned_host(cluster, pod))
+def _has_data_while_pending(cluster: ClusterState, node: Node, pod: Pod, *, is_workload_running: bool) -> bool:
+    # An additional replica has left no files here, and can start elsewhere. One that is pinned to a host cannot.
+    is_additional_replica = is_workload_running and not pinned_host(cluster, pod)
     volumes = cluster.local_volumes.get(node.name, ())
-    return any(v.is_claimed_by(pod) or (may_have_files and v.is_directory_of(pod)) for v in volumes)
+    return any(v.is_claimed_by(pod) or (not is_additional_replica and v.is_directory_of(pod)) for v in volumes)
