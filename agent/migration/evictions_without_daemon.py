@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from agent import wire
-from agent.core.disruption.effects_on_pods import workload_name
+from agent.core.draining.workloads.workload_names import workload_name
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import NodeDisruption
 from agent.kube import api_paths

@@ -15,7 +15,7 @@ from agent.cli.kubeconfig_options import format_suggested_commands
 from agent.cli.options import SETTINGS, SETTINGS_VARIABLE
 from agent.cli.planning.plan_options import PlanInput
 from agent.cli.printing import print_note, terminal_width
-from agent.core.disruption.effects_on_pods import workload_name
+from agent.core.draining.workloads.workload_names import workload_name
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.messages.quoting import shell_quote

@@ -15,7 +15,7 @@ from agent.cli.explaining.target import WORKLOAD_KINDS, Kind
 from agent.cli.options import SETTINGS, SETTINGS_VARIABLE
 from agent.cli.planning.plan_options import PlanInput, PlanResult
 from agent.cli.printing import terminal_width
-from agent.core.disruption.effects_on_pods import workload_name
+from agent.core.draining.workloads.workload_names import workload_name
 from agent.core.explanations.nodes import NodeExplanation, explain_node
 from agent.core.explanations.pods_and_nodepools import explain_pod, explain_pool
 from agent.core.forecast.effects_on_workloads import WorkloadAssessment, assess_workloads

@@ -15,7 +15,7 @@ from agent.cli.fixed_workers.replace_access import describe_missing_leader
 from agent.cli.kubeconfig_options import echo
 from agent.cli.planning.input_and_result import show_notes
 from agent.cli.printing import terminal_width
-from agent.core.disruption.effects_on_pods import workload_name
+from agent.core.draining.workloads.workload_names import workload_name
 from agent.core.forecast.fixed_workers.replacement_forecast import ReplacementForecast
 from agent.core.memory_usage.effective_requests import describe_effective_request, with_used_memory
 from agent.core.state.cluster import ClusterState

@@ -19,6 +19,7 @@ The other modules, by topic:
 * Undoing the deletion of a NodeClaim: ``returning_nodes``.
 * Replicas that share one node: the package ``separation``, ``colocation_notes``.
 * Warnings and advice: the package ``warnings``, ``blocked_savings``, ``waste_estimate``, ``blocking_workloads``,
-  ``unblocking_advice``, ``effects_on_pods``, ``data_at_closing``, ``warnings_during_closed_hours``.
+  ``unblocking_advice``, ``unblocking_fixes``, ``effects_on_pods``, ``data_at_closing``,
+  ``warnings_during_closed_hours``.
 * State that lasts across cycles: ``oversized_job_nodes``, ``rebalance_recommendations``.
 """

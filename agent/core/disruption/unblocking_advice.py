@@ -11,13 +11,8 @@ The callers of ``blocking_workloads`` print that "last resort" below the message
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
-from agent.core.disruption.effects_on_pods import (
-    CONSOLIDATION,
-    NO_EDIT,
-    fixes_that_unblock,
-    pods_blocking_consolidation,
-    workload_name,
-)
+from agent.core.disruption.effects_on_pods import CONSOLIDATION, NO_EDIT, pods_blocking_consolidation
+from agent.core.disruption.unblocking_fixes import fixes_that_unblock
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.workloads.downtime_causes import DowntimeCause
 from agent.core.draining.workloads.suggested_edits import (
@@ -27,6 +22,7 @@ from agent.core.draining.workloads.suggested_edits import (
     format_fixes,
     select_fixes,
 )
+from agent.core.draining.workloads.workload_names import workload_name
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod
 

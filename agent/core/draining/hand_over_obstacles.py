@@ -15,7 +15,7 @@ from typing import Final
 from agent.core.draining.workloads.disposable_pods import always_allows_hand_over, is_disposable
 from agent.core.draining.workloads.downtime_causes import PDB_CAUSES, DowntimeCause, find_pdb_cause
 from agent.core.draining.workloads.pod_storage import sign_of_data
-from agent.core.draining.workloads.replica_roles import is_only_replica_wanted
+from agent.core.draining.workloads.replica_roles import workload_wants_one_replica
 from agent.core.draining.workloads.service_endpoints import services_of
 from agent.core.draining.workloads.suggested_edits import SuggestedEdit, SuggestedFix
 from agent.core.scheduling.eviction_rules import find_pdbs_of
@@ -41,7 +41,7 @@ def obstacles(cluster: ClusterState, pod: Pod) -> Iterator[DowntimeCause]:
     """Yield every reason why a drain would evict the pod instead of handing it over. Messages name the first."""
     settings = cluster.snapshot.settings
     deployment = deployment_of(cluster, pod)
-    if not is_only_replica_wanted(cluster, pod):
+    if not workload_wants_one_replica(cluster, pod):
         # A drain hands over only single replicas, even if a Service selects just one of several, such as a primary.
         yield DowntimeCause.ONLY_SERVING_REPLICA
     if deployment is None or not deployment.replicas:

@@ -4,9 +4,10 @@ from collections.abc import Iterable
 
 import msgspec
 
-from agent.core.disruption.effects_on_pods import DRIFT, WorkloadName, predict_move_effect, workload_name
+from agent.core.disruption.effects_on_pods import DRIFT, predict_move_effect
 from agent.core.draining.workloads.disposable_pods import mark_disposable_commands
 from agent.core.draining.workloads.pod_storage import loses_data_on_eviction, sign_of_data
+from agent.core.draining.workloads.workload_names import WorkloadName, workload_name
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Meta, NodeClaim, NodePool, Pod
 

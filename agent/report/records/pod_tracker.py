@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.core.disruption.effects_on_pods import WorkloadName, workload_name
+from agent.core.draining.workloads.workload_names import WorkloadName, workload_name
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state import disruption_policies
 from agent.core.state.cluster import ClusterState, nodes_by_name

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from agent.core.disruption.effects_on_pods import workload_name
+from agent.core.draining.workloads.workload_names import workload_name
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import LAUNCH_LEAD_TIME
 from agent.model.inputs.snapshot import Snapshot

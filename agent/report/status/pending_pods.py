@@ -18,7 +18,7 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from agent.core.disruption.effects_on_pods import workload_name
+from agent.core.draining.workloads.workload_names import workload_name
 from agent.core.lifecycle.scheduler_disagreements.unbound_pods import scheduler_objections
 from agent.core.scheduling.pod_classification import find_preemptors, is_expendable, is_pending
 from agent.core.state.cluster import ClusterState

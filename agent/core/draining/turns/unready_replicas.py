@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.turns.target_nodes import target_node_blocker
-from agent.core.draining.workloads.replica_roles import is_only_replica_wanted, is_serving_replica
+from agent.core.draining.workloads.replica_roles import is_serving_replica, workload_wants_one_replica
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.state.cluster import ClusterState
 from agent.core.state.failing_pods import has_start_error
@@ -58,7 +58,7 @@ def _starting_replica_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> 
     """
     has_started_recently = pod.started_at is None or drain.began_at < pod.started_at + wait_timeout(cluster)
     may_become_ready = has_started_recently and not pod.crash and not has_start_error(pod)
-    if may_become_ready and is_only_replica_wanted(cluster, pod):
+    if may_become_ready and workload_wants_one_replica(cluster, pod):
         return target_node_blocker(cluster, drain, pod)
     return None
 

@@ -15,4 +15,5 @@ Drains use this to pace evictions, and ``disruption_blockers`` to decide whether
 * Records and warnings about data: ``local_data_tracking``, ``lost_data``, ``data_left_behind`` and
   ``read_directories``.
 * Advice: ``downtime_causes`` lists why a pod cannot be moved safely, and ``suggested_edits`` what the user can change.
+  ``workload_names`` names a pod's workload in messages.
 """

@@ -20,7 +20,7 @@ def is_serving_replica(cluster: ClusterState, pod: Pod) -> bool:
     return not (pod.gang or pod.is_tied_to_node or is_expendable(cluster.snapshot, pod))
 
 
-def is_only_replica_wanted(cluster: ClusterState, pod: Pod) -> bool:
+def workload_wants_one_replica(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether the pod's workload wants no other replica.
 
     Unlike ``WorkloadReplicas.size == 1``, this stays true while a rollout runs a second pod.
