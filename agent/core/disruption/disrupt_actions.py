@@ -76,11 +76,10 @@ class DisruptActionFactory:
         launch_ids = {p.launch for p in placements if p.launch is not None and p.launch in self._launch_by_id}
 
         # A static pool (one with spec.replicas) replaces each of its nodes, whatever runs on it.
-        for launch in self._unassigned_static_launches:
-            if launch.draft.pool == candidate.pool.name:
-                self._unassigned_static_launches.remove(launch)
-                launch_ids.add(launch.id)
-                break
+        static_launch = next((s for s in self._unassigned_static_launches if s.draft.pool == candidate.pool.name), None)
+        if static_launch is not None:
+            self._unassigned_static_launches.remove(static_launch)
+            launch_ids.add(static_launch.id)
 
         # The drain waits for every target node that is not ready, even if that was launched for other pods.
         awaited_claims = {self._launch_by_id[launch_id].draft.name for launch_id in launch_ids}
@@ -132,7 +131,12 @@ def _describe_run_once_pods(cluster: ClusterState, candidate: Candidate, reason:
 
     first_pod = min(pod.key for pod in candidate.must_finish_pods)
     disruption = NodeDisruption.of_claim(
-        cluster.snapshot, candidate.claim, candidate.node, None, candidate.pool, candidate.must_finish_pods
+        cluster.snapshot,
+        candidate.claim,
+        candidate.node,
+        instance=None,
+        pool=candidate.pool,
+        pods=candidate.must_finish_pods,
     )
     cannot_wait = (
         disruption.skips_graceful_drain or disruption.is_reclaimed or policy_of(reason).urgency is Urgency.REPAIR
