@@ -1,8 +1,7 @@
 """Lets pending pods be planned onto the nodes that are tainted for consolidation.
 
 Such a node has the *finishing taint*, whose value is the reason for its disruption, while it waits for its pods to
-finish. The tolerations are added to copies of the pods, for planning only. A *server* is a pod with restartPolicy
-Always.
+finish. The tolerations are added to copies of the pods, for planning only.
 """
 
 from collections.abc import Collection
@@ -21,16 +20,17 @@ def with_consolidation_tolerations(cluster: ClusterState, pods: tuple[Pod, ...])
     Using such a node is cheaper than launching a new one. If it gets a pod, it loses the taint in the same plan.
     """
     tainted_nodes = [node for node in cluster.snapshot.nodes if _finishing_taint_values(node)]
-    tolerations_for_servers = _consolidation_tolerations(tainted_nodes)
-    if not tolerations_for_servers:
+    tolerations_for_long_running = _consolidation_tolerations(tainted_nodes)
+    if not tolerations_for_long_running:
         return pods
-    # Jobs get no toleration from an oversized node, or small ones whose runs overlap would block its removal forever.
-    # A toleration names a reason and not a node, so another node with the same reason still lets them onto both.
+    # An oversized node is closed to Jobs. Otherwise a stream of small, overlapping Jobs would keep it forever.
+    # Known limit: a toleration names a reason, not a node. While another node is tainted for the same reason, Jobs are
+    # planned onto both, which delays the removal of the oversized one.
     nodes_for_jobs = [node for node in tainted_nodes if not _is_oversized_and_blocked_by_new_jobs(cluster, node)]
     tolerations_for_jobs = _consolidation_tolerations(nodes_for_jobs)
 
     def with_tolerations(pod: Pod) -> Pod:
-        added = tolerations_for_servers if pod.restart_policy == "Always" else tolerations_for_jobs
+        added = tolerations_for_long_running if pod.restart_policy == "Always" else tolerations_for_jobs
         return replace(pod, tolerations=pod.tolerations + added)
 
     return tuple(pod if pod.node_name else with_tolerations(pod) for pod in pods)
@@ -53,7 +53,9 @@ def _consolidation_tolerations(nodes: Collection[Node]) -> tuple[Toleration, ...
 def _is_oversized_and_blocked_by_new_jobs(cluster: ClusterState, node: Node) -> bool:
     """Return whether the node's ``shrink_at`` has passed, and all its unfinished Job pods were created after it.
 
-    ``disruption.oversized_job_nodes`` sets that time for a node that is far too large for its recent Jobs.
+    ``disruption.oversized_job_nodes`` sets that time for a node that is far too large for its recent Jobs. An older Job
+    would keep the node anyway, so new ones may run beside it. A node without Jobs counts as blocked: the next Job
+    would block it.
     """
     claim = cluster.claim_of(node.name)
     shrink_at = cluster.snapshot.in_process_state.shrink_at.get(claim.uid) if claim is not None else None
