@@ -54,15 +54,13 @@ def admit_nodes(tracker: LimitTracker, offerings: OfferingIndex, nodes: Iterable
         if pool in blocked_pools:
             continue
         if (reason := tracker.why_forbidden(offerings, pool, mask)) is not None:
-            tracker.rejection_by_pool[pool] = reason
+            tracker.record_rejection(pool, reason)
             blocked_pools.add(pool)
             continue
 
         launch = _cheapest_launch(tracker, offerings, node, pool, mask)
         launches.append(launch)
         tracker.count_launch(launch)
-        if pool in tracker.inputs.protected_pools:
-            tracker.pools_with_trial.add(pool)
     return _enforce_min_values(tracker, offerings, launches)
 
 
@@ -73,7 +71,7 @@ def _record_placement_group_rejection(
     pool = _pool_of_cheapest(offerings, blocked_mask)
     reason = tracker.placement_groups.why_blocked(pool, offerings, blocked_mask & offerings.mask_of_pool(pool))
     if reason is not None:
-        tracker.rejection_by_pool[pool] = reason
+        tracker.record_rejection(pool, reason)
 
 
 def _cheapest_launch(
@@ -111,7 +109,7 @@ def _enforce_min_values(
             continue
         # Cancel the last launch, not the one that failed. That one is tried again with what has become free.
         canceled = lacking.pop()
-        tracker.rejection_by_pool[canceled.pool] = reason
+        tracker.record_rejection(canceled.pool, reason)
         tracker.cancel_launch(canceled)
         launches = [launch for launch in launches if launch is not canceled]
     return launches
@@ -183,14 +181,13 @@ def _add_offerings(
     for name in limits:
         largest_amounts[name] = max(amount_of_type(instance_type, name) for instance_type in instance_types)
     highest_price = offerings.by_price[mask.bit_length() - 1].price  # the highest bit is the most expensive
-    if tracker.try_raise_usage(launch, largest_amounts, highest_price, may_grow=may_grow):
-        launch.mask |= mask
+    if tracker.try_add_offerings(launch, mask, largest_amounts, highest_price, may_grow=may_grow):
         return
 
     for bit in iter_bits(mask):
         entry = offerings.by_price[bit]
-        if tracker.try_raise_usage(launch, amounts_of_type(entry.type, limits), entry.price, may_grow=may_grow):
-            launch.mask |= 1 << bit
+        amounts = amounts_of_type(entry.type, limits)
+        tracker.try_add_offerings(launch, 1 << bit, amounts, entry.price, may_grow=may_grow)
 
 
 def _why_below_min_values(tracker: LimitTracker, offerings: OfferingIndex, launch: AllowedLaunch) -> Reason | None:

@@ -63,7 +63,10 @@ class SchedulingRun(msgspec.Struct, frozen=True):
 
         If that limit is launchesPerMinute, ``limits`` notes it, so that the result says when to try again.
         """
-        return self.limits.check_cluster_limits() is not None
+        reason = self.limits.why_cluster_limits_forbid()
+        if reason is not None:
+            self.limits.record_wait(reason)
+        return reason is not None
 
     def launchable_domains(self, avoided: Iterable[CapacityError], blocked_ranks: Collection[int]) -> DomainFinder:
         """Return a finder for the domains in which the limits and EC2's recent capacity errors allow a launch now.

@@ -48,8 +48,9 @@ def plan_builder(
     if isinstance(offerings, Blocker):
         return offerings.wait_for_end(cycle)
 
-    if cycle.limit_tracker.check_cluster_limits() is not None:
+    if (limit_reason := cycle.limit_tracker.why_cluster_limits_forbid()) is not None:
         # A cluster-wide limit forbids any launch now. If that limit is launchesPerMinute, decide again when it ends.
+        cycle.limit_tracker.record_wait(limit_reason)
         if (allowed_at := cycle.limit_tracker.next_launch_at()) is not None:
             cycle.wake_times.append(allowed_at)
     elif are_records_saved and may_launch_now(cycle, node_class):

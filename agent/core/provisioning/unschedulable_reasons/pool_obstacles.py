@@ -91,7 +91,10 @@ class _RemainingOfferings(msgspec.Struct, frozen=True):
         )
 
     def _why_limits_forbid(self, mask: OfferingMask) -> Reason | None:
-        return self.limits.why_forbidden(self.offerings, self.pool.name, mask)
+        reason = self.limits.why_forbidden(self.offerings, self.pool.name, mask)
+        if reason is not None:
+            self.limits.record_wait(reason)
+        return reason
 
     def _why_ec2_is_the_obstacle(self) -> Reason | None:
         """Blame EC2 if what it has left is too large for a limit or too few for minValues, and the rest would do."""
