@@ -9,8 +9,7 @@ offerings must not use up a limit that another pod needs, however. So there are 
 For example, a pool has 10 CPUs left, and two nodes of 4 CPUs are planned. Both are allowed. Neither may fall back to a
 type with 8 CPUs, because the total could then be 12.
 
-A *mask* is a set of offerings, as the bits of an int, in which lower bits are cheaper. A pool is in *protected mode*
-after its nodes failed to join, and then launches only one trial node at a time.
+A *mask* is a set of offerings, as the bits of an int, in which lower bits are cheaper.
 """
 
 from bisect import bisect_left
@@ -39,14 +38,7 @@ def admit_nodes(tracker: LimitTracker, offerings: OfferingIndex, nodes: Iterable
     launches = []
     blocked_pools: set[PoolName] = set()
     for node in tracker.reservations.sort_for_launch(offerings, nodes):
-        allowed_by_reservations = tracker.reservations.usable_mask(offerings, node)
-        if not allowed_by_reservations:
-            continue
-        allowed_by_groups = allowed_by_reservations & ~tracker.placement_groups.blocked_mask(offerings)
-        if not allowed_by_groups:
-            _record_placement_group_rejection(tracker, offerings, allowed_by_reservations)
-            continue
-        mask = offerings.narrow_to_one_launch(allowed_by_groups)
+        mask = _launchable_offerings(tracker, offerings, node)
         if not mask:
             continue
         pool = _pool_of_cheapest(offerings, mask)
@@ -64,14 +56,19 @@ def admit_nodes(tracker: LimitTracker, offerings: OfferingIndex, nodes: Iterable
     return _enforce_min_values(tracker, offerings, launches)
 
 
-def _record_placement_group_rejection(
-    tracker: LimitTracker, offerings: OfferingIndex, blocked_mask: OfferingMask
-) -> None:
-    """Store why placement groups rule these offerings out, for the pool of the cheapest one."""
-    pool = _pool_of_cheapest(offerings, blocked_mask)
-    reason = tracker.placement_groups.why_blocked(pool, offerings, blocked_mask & offerings.mask_of_pool(pool))
-    if reason is not None:
+def _launchable_offerings(tracker: LimitTracker, offerings: OfferingIndex, node: NewNode) -> OfferingMask:
+    """Return the node's offerings that reservations and placement groups allow, and one launch can list. May be 0."""
+    allowed_by_reservations = tracker.reservations.usable_mask(offerings, node)
+    if not allowed_by_reservations:
+        return 0  # no rejection of the pool: the node's pods are packed again without the full reservation
+    if allowed := allowed_by_reservations & ~tracker.placement_groups.blocked_mask(offerings):
+        return offerings.narrow_to_one_launch(allowed)
+
+    pool = _pool_of_cheapest(offerings, allowed_by_reservations)
+    blocked = allowed_by_reservations & offerings.mask_of_pool(pool)
+    if (reason := tracker.placement_groups.why_blocked(pool, offerings, blocked)) is not None:
         tracker.record_rejection(pool, reason)
+    return 0
 
 
 def _cheapest_launch(
@@ -119,18 +116,23 @@ def _add_fallbacks_for_min_values(tracker: LimitTracker, offerings: OfferingInde
     """Add the cheapest fallback offerings that meet the pool's minValues, as far as the limits allow."""
     pool = tracker.pools[launch.pool]
     all_fallbacks = _possible_fallbacks(tracker, offerings, launch)
+    if find_unmet_min_values(offerings, pool, launch.mask) is not None:
+        _add_offerings(
+            tracker, offerings, launch, _fewest_for_min_values(offerings, pool, all_fallbacks), may_grow=True
+        )
+    # If the limits have rejected some of those, more expensive ones may take their place.
+    if find_unmet_min_values(offerings, pool, launch.mask) is not None:
+        _add_offerings(tracker, offerings, launch, all_fallbacks, may_grow=True)
 
-    def fallbacks_through(last_bit: int) -> OfferingMask:
-        return all_fallbacks & ((2 << last_bit) - 1)  # bits 0 to last_bit
+
+def _fewest_for_min_values(offerings: OfferingIndex, pool: NodePool, mask: OfferingMask) -> OfferingMask:
+    """Return as few of the cheapest offerings in ``mask`` as meet the pool's minValues, or all if they are too few."""
 
     def is_enough(last_bit: int) -> bool:
-        return find_unmet_min_values(offerings, pool, fallbacks_through(last_bit)) is None
+        return find_unmet_min_values(offerings, pool, _up_to_bit(mask, last_bit)) is None
 
-    # A binary search for the fewest fallbacks that are enough. If the limits reject some of those, all are tried.
-    last_needed_bit = bisect_left(range(all_fallbacks.bit_length()), True, key=is_enough)
-    for mask in (fallbacks_through(last_needed_bit), all_fallbacks):
-        if find_unmet_min_values(offerings, pool, launch.mask) is not None:
-            _add_offerings(tracker, offerings, launch, mask, may_grow=True)
+    first_enough_bit = bisect_left(range(mask.bit_length()), True, key=is_enough)  # past the end if none is
+    return _up_to_bit(mask, first_enough_bit)
 
 
 # The second pass: adding fallbacks
@@ -158,14 +160,16 @@ def zone_requirements(tracker: LimitTracker, launch: AllowedLaunch) -> Requireme
 
 
 def _possible_fallbacks(tracker: LimitTracker, offerings: OfferingIndex, launch: AllowedLaunch) -> OfferingMask:
-    """Return the offerings that the launch could list if there were no limits."""
+    """Return the offerings that the launch could list if there were no limits. There is at least one."""
+    # EC2's choice must not change the node's template, or where a placement group or reservation counts it.
     planned_bit = lowest_bit(launch.mask)
     mask = launch.node.mask & offerings.mask_of_template(offerings.by_price[planned_bit].template_index)
     if launch.placement_group_zone:
         mask &= offerings.mask_matching(zone_requirements(tracker, launch))
     mask = tracker.reservations.narrow_fallbacks(offerings, planned_bit, mask)
-    mask = offerings.narrow_to_one_launch(mask) if mask else launch.mask
-    _, listable_mask = offerings.cheapest_types(mask)
+
+    # One request lists only so many types. If nothing is left, the launch keeps the offerings that it has.
+    _, listable_mask = offerings.cheapest_types(offerings.narrow_to_one_launch(mask) if mask else launch.mask)
     return listable_mask
 
 
@@ -177,10 +181,8 @@ def _add_offerings(
 
     # Try all offerings at once, which succeeds unless a limit is near.
     instance_types, _ = offerings.cheapest_types(mask)
-    largest_amounts: dict[str, int] = {}
-    for name in limits:
-        largest_amounts[name] = max(amount_of_type(instance_type, name) for instance_type in instance_types)
-    highest_price = offerings.by_price[mask.bit_length() - 1].price  # the highest bit is the most expensive
+    largest_amounts = {name: max(amount_of_type(each, name) for each in instance_types) for name in limits}
+    highest_price = _highest_price(offerings, mask)
     if tracker.try_add_offerings(launch, mask, largest_amounts, highest_price, may_grow=may_grow):
         return
 
@@ -223,3 +225,12 @@ def find_unmet_min_values(
 
 def _pool_of_cheapest(offerings: OfferingIndex, mask: OfferingMask) -> PoolName:
     return offerings.templates[offerings.by_price[lowest_bit(mask)].template_index].pool.name
+
+
+def _highest_price(offerings: OfferingIndex, mask: OfferingMask) -> int:
+    return offerings.by_price[mask.bit_length() - 1].price
+
+
+def _up_to_bit(mask: OfferingMask, last_bit: int) -> OfferingMask:
+    """Return ``mask`` without the offerings that come after ``last_bit`` in the order of prices."""
+    return mask & ((1 << (last_bit + 1)) - 1)
