@@ -36,8 +36,8 @@ POLL_SECONDS: Final = 1.0
 _CONDITION_TIMEOUT_SECONDS: Final = 10.0
 """How long to wait for the daemon to set the condition of a class that is new or has just changed."""
 
-# Groups of the reasons of the condition Baked. The daemon's come from ``core.provisioning.baking``,
-# ``core.provisioning.image_baking`` and ``daemon.baked_image_cache``. Others come from ``_baked_condition``.
+# Groups of the reasons of the condition Baked. The daemon's come from ``core.provisioning.baking``
+# and ``daemon.baked_image_cache``. Others come from ``_baked_condition``.
 _NOTHING_TO_BAKE: Final = frozenset({"OptedOut", "NotSuited", "NoNodePool"})
 """The class does not use baked images."""
 _CANNOT_BAKE: Final = _NOTHING_TO_BAKE | {"Disabled", "NotAllowed", "Paused", "Braked", "NoBuilder", "NoNetworkTest"}
