@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import msgspec
 
 from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, lowest_bit
-from agent.core.provisioning.instance_type_mismatches import explain_no_types
+from agent.core.provisioning.instance_type_mismatches.empty_pools import explain_no_types
 from agent.core.provisioning.launch_drafts.factory import LaunchFactory
 from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.node_templates import build_node_template, why_unready

@@ -13,9 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
-from agent.core.provisioning.instance_type_mismatches import (
-    suitable_offerings,
-)
+from agent.core.provisioning.instance_type_mismatches.pods import suitable_offerings
 from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.node_templates import NodeTemplate, build_node_template, why_unusable
 from agent.core.provisioning.unschedulable_reasons.pinned_pods import PinnedPodExplainer

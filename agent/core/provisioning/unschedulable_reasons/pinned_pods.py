@@ -9,10 +9,8 @@ The requirements of a pod's volumes are in ``Pod.extra_node_terms``. These terms
 from collections.abc import Callable, Sequence
 from functools import cached_property
 
-from agent.core.provisioning.instance_type_mismatches import (
-    NODE_NAME_LABEL,
-    describe_volume,
-)
+from agent.core.provisioning.instance_type_mismatches.label_advice import NODE_NAME_LABEL
+from agent.core.provisioning.instance_type_mismatches.wording import describe_volume
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.node_affinity import node_affinity

@@ -1,0 +1,119 @@
+"""Explains why a NodePool has no instance type for a pod, and what to change.
+
+"No instance type fits" does not help a user who has ten constraints. So the constraints are applied one after the
+other, and the message shows how many types each leaves, up to the one that leaves none:
+
+    800 types → 120 allowed by the NodePool → 0 with cpu ≥ 200 free for pods; these types have at most 96: ...
+
+If two constraints leave no type only in combination, the advice names both.
+
+An *offering* is an instance type in one zone with one capacity type. A *mask* is a set of them, as the bits of an int.
+"""
+
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, union
+from agent.core.provisioning.instance_type_mismatches.constraints import (
+    Narrowing,
+    find_conflict,
+    narrow,
+    pod_constraints,
+    template_of,
+)
+from agent.core.provisioning.instance_type_mismatches.empty_pools import explain_no_types
+from agent.core.provisioning.instance_type_mismatches.label_advice import advice_for_label, advice_for_label_conflict
+from agent.core.provisioning.instance_type_mismatches.request_advice import (
+    advice_for_request,
+    advice_for_request_conflict,
+)
+from agent.core.provisioning.instance_type_mismatches.wording import describe_type_count
+from agent.core.scheduling.equivalent_pods import PodGroup
+from agent.core.scheduling.node_affinity import without_redundant_alternatives
+from agent.core.scheduling.taints import format_taint
+from agent.model.kubernetes import NodePool
+from agent.model.names import PoolName
+from agent.model.reasons import Reason
+
+
+def suitable_offerings(offerings: OfferingIndex, pool: PoolName, group: PodGroup) -> OfferingMask:
+    """Return the mask of the pool's offerings that suit a pod of the group in taints, labels and size."""
+    if group.rules.untolerated_taint(template_of(offerings, pool).pool.taints) is not None:
+        return 0
+    large_enough = offerings.mask_fitting(offerings.to_vector(group.requests)) & offerings.mask_of_pool(pool)
+    return _with_matching_labels(offerings, group) & large_enough
+
+
+def why_incompatible(offerings: OfferingIndex, pool: NodePool, group: PodGroup) -> Reason:
+    """Return why no offering of the pool suits a group of equal pods. Call it only if ``suitable_offerings`` is 0."""
+    taint = group.rules.untolerated_taint(pool.taints)
+    if taint is not None:
+        message = f"NodePool {pool.name} has the taint {format_taint(taint)}, which the pod does not tolerate"
+        return Reason("FailedScheduling", message)
+    if not group.alternatives:
+        return Reason("FailedScheduling", "the pod's nodeSelector and node affinity contradict each other")
+
+    if not template_of(offerings, pool.name).types:
+        cause = "has no instance types to choose from: none is offered in the zones of its EC2NodeClass"
+        return Reason("NoCompatibleInstanceTypes", f"NodePool {pool.name} {cause}")
+    pool_mask = offerings.mask_of_pool(pool.name) & offerings.usable_mask
+    if not pool_mask:
+        return Reason("NoCompatibleInstanceTypes", f"NodePool {pool.name}: {explain_no_types(offerings, pool.name)}")
+    if cause := _why_devices_are_missing(offerings, pool, pool_mask, group):
+        return Reason("FailedScheduling", f"NodePool {pool.name}: {cause}")
+
+    message = _explain_pod_constraints(offerings, pool, pool_mask, group)
+    other_alternative_count = len(without_redundant_alternatives(group.alternatives)) - 1
+    if other_alternative_count == 1:
+        message += "; the other alternative of its node affinity matches no type either"
+    elif other_alternative_count > 1:
+        message += "; the other alternatives of its node affinity match no type either"
+    return Reason("FailedScheduling", f"NodePool {pool.name}: {message}")
+
+
+def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask: OfferingMask, group: PodGroup) -> str:
+    """Return a message that shows how the pod's constraints narrow the pool's types down to none, with advice."""
+    class_type_count = len(template_of(offerings, pool.name).types)
+    pool_type_count = offerings.count_types(pool_mask)
+    chain = [describe_type_count(class_type_count)]
+    if pool_type_count < class_type_count:
+        chain.append(f"{pool_type_count} allowed by the NodePool")
+
+    narrowing = narrow(offerings, pool_mask, pod_constraints(offerings, pool_mask, group))
+    return f"{' → '.join(chain + narrowing.steps)}; {_advice(offerings, pool, narrowing, group)}"
+
+
+def _advice(offerings: OfferingIndex, pool: NodePool, narrowing: Narrowing, group: PodGroup) -> str:
+    unmet = narrowing.unmet
+    if unmet is None:
+        return (
+            "each of the pod's constraints matches some types, but no type matches them all; relax one of the pod's "
+            "constraints"
+        )
+    conflict = find_conflict(unmet, narrowing.applied)
+    if unmet.resource_index is not None:
+        if conflict is not None:
+            return advice_for_request_conflict(offerings, unmet.resource_index, conflict, group)
+        return advice_for_request(offerings, pool, narrowing.remaining, unmet.resource_index, group)
+    if conflict is not None:
+        return advice_for_label_conflict(conflict, unmet, group)
+    return advice_for_label(offerings, pool, unmet, group)
+
+
+def _why_devices_are_missing(offerings: OfferingIndex, pool: NodePool, pool_mask: OfferingMask, group: PodGroup) -> str:
+    """Return why the pool's nodes would lack the pod's devices, if one of its types would otherwise suit; else ""."""
+    missing_devices = [device for device in pool.missing_devices if group.requests.amount(device.resource)]
+    if not missing_devices:
+        return ""
+    matching = _with_matching_labels(offerings, group) & pool_mask
+    suitable = matching & offerings.mask_where(lambda entry: group.requests.fits_in(entry.type.allocatable))
+    suitable_types = [name for name, mask in offerings.mask_by_type.items() if mask & suitable]
+
+    # The cause that rules out the most types is the one to fix.
+    type_count_by_cause: dict[str, int] = {}
+    for device in missing_devices:
+        type_count_by_cause[device.message] = sum(device.affects(name) for name in suitable_types)
+    causes = [cause for cause, type_count in type_count_by_cause.items() if type_count]
+    return max(causes, key=lambda cause: type_count_by_cause[cause], default="")
+
+
+def _with_matching_labels(offerings: OfferingIndex, group: PodGroup) -> OfferingMask:
+    """Return the mask of the offerings that meet any of the pods' alternative node requirements."""
+    return union(offerings.mask_matching(requirements) for requirements in group.alternatives)

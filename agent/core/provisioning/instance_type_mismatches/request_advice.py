@@ -1,0 +1,152 @@
+"""Says what to change if no instance type of a NodePool has enough of a resource that a pod requests.
+
+An *offering* is an instance type in one zone with one capacity type. A *mask* is a set of them, as the bits of an int.
+``remaining`` is the mask of the pool's offerings that meet the pod's constraints before this request.
+"""
+
+from typing import Final
+
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, lowest_bit
+from agent.core.provisioning.instance_type_mismatches.class_offerings import ClassOfferings
+from agent.core.provisioning.instance_type_mismatches.constraints import Constraint
+from agent.core.provisioning.instance_type_mismatches.wording import (
+    DeviceResource,
+    classify_device_resource,
+    describe_reserved_memory,
+    describe_volume,
+)
+from agent.core.scheduling.equivalent_pods import PodGroup
+from agent.model import names
+from agent.model.ec2 import FILE_SYSTEM_PERCENT, SYSTEM_MEMORY_MIB
+from agent.model.kubernetes import NodePool
+from agent.model.quantity import format_amount, format_rounded
+from agent.model.resources import EPHEMERAL_STORAGE, INSTANCE_STORE, MEMORY, Resources
+
+_TOO_MANY_DEVICES_ADVICE: Final = (
+    "Kubernetes allows at most 32 devices per ResourceClaim, and with allocationMode All, the pod's ResourceClaim "
+    "would exceed that on the largest instance types; use one ResourceClaim for each DeviceClass, or allow other "
+    "types that have such devices"
+)
+_USABLE_BYTES_PER_GB: Final = 10**9 * (100 - FILE_SYSTEM_PERCENT) // 100 * 9 // 10
+"""The bytes per GB of local disk left for pods, after the file system and kubelet's 10% eviction threshold."""
+_MIB: Final = 1 << 20
+_GIB: Final = 1 << 30
+
+
+def advice_for_request(
+    offerings: OfferingIndex, pool: NodePool, remaining: OfferingMask, resource_index: int, group: PodGroup
+) -> str:
+    """Return advice for a pod that requests more of a resource than any of the ``remaining`` offerings has."""
+    resource = offerings.resources[resource_index]
+    amount = offerings.to_vector(group.requests)[resource_index]
+    class_offerings = ClassOfferings.of(offerings, pool)
+    pool_requirement = class_offerings.requirement_against_request(resource_index, amount)
+
+    note = _reserved_memory_note(offerings, remaining, resource_index, amount) if resource == MEMORY else None
+    if offerings.max_free_capacity(remaining, resource_index) == 0 and note is None:
+        return _advice_for_missing_resource(class_offerings, resource_index, pool_requirement)
+
+    maximum = _describe_max_free(offerings, remaining, resource_index, group) + (note or "")
+    if pool_requirement is not None:
+        return _advice_to_relax_pool(pool_requirement, f"at most {maximum}")
+    if resource == EPHEMERAL_STORAGE:
+        alternative = _advice_for_storage(offerings, pool, remaining, amount)
+    else:
+        alternative = "allow larger types"
+    return f"these types have at most {maximum}: request less, or {alternative}"
+
+
+def advice_for_request_conflict(
+    offerings: OfferingIndex, resource_index: int, other: Constraint, group: PodGroup
+) -> str:
+    """Return advice for a pod whose request no instance type meets together with its ``other`` constraint."""
+    kind = classify_device_resource(offerings.resources[resource_index])
+    if kind is DeviceResource.TOO_MANY:
+        return _TOO_MANY_DEVICES_ADVICE
+    if kind is DeviceResource.ALLOCATION:
+        return f"types with {other.text} have no such devices: change the pod's ResourceClaim, or allow other types"
+
+    maximum = _describe_max_free(offerings, other.mask, resource_index, group)
+    alternative = "" if describe_volume(group, other.key) else f", or remove {other.text}"
+    return f"types with {other.text} have at most {maximum}: request less{alternative}"
+
+
+def _advice_for_missing_resource(
+    class_offerings: ClassOfferings, resource_index: int, pool_requirement: str | None
+) -> str:
+    """Return advice for a resource that the remaining offerings lack altogether.
+
+    ``pool_requirement`` is the requirement of the pool that excludes the types which have the resource, if any.
+    """
+    resource = class_offerings.index.resources[resource_index]
+    kind = classify_device_resource(resource)
+    if resource == INSTANCE_STORE:
+        return (
+            "the pod's volume needs local NVMe disks (instance store) that its CSI driver supports: allow types such "
+            "as m6id in the NodePool, and use an EC2NodeClass without instanceStorePolicy"
+        )
+    if kind is DeviceResource.TOO_MANY:
+        return _TOO_MANY_DEVICES_ADVICE
+    if kind in {DeviceResource.ALLOCATION, DeviceResource.DEVICE}:
+        return "allow types that have such devices in the NodePool, or change the pod's ResourceClaim"
+    if pool_requirement is not None:
+        return _advice_to_relax_pool(pool_requirement, "none")
+    if kind is DeviceResource.DEVICE_CLASS:
+        return (
+            "the DeviceClass that the pod requests is missing, or no type is known to have such devices "
+            "(docs/nodes/gpu.md)"
+        )
+    if not class_offerings.has_resource(resource_index):
+        return (
+            f"no instance type is known to have {resource}; if some types do have this resource, declare it in a "
+            "NodeOverlay (spec.capacity)"
+        )
+    return "none of these types has this resource: remove the request from the pod, or allow types that have it"
+
+
+def _advice_to_relax_pool(pool_requirement: str, amount_text: str) -> str:
+    return (
+        f"types with the NodePool's {pool_requirement} have {amount_text}: request less, or relax the NodePool's "
+        "requirements"
+    )
+
+
+def _reserved_memory_note(
+    offerings: OfferingIndex, remaining: OfferingMask, memory_index: int, requested_bytes: int
+) -> str | None:
+    """Return ", since ..." if the pod would fit but for a large amount of reserved memory, or else None.
+
+    Large means at least the default reserve, ``SYSTEM_MEMORY_MIB``. The type with the most free memory is tested.
+    """
+    max_free_bytes = offerings.max_free_capacity(remaining, memory_index)
+    largest = offerings.mask_fitting(offerings.to_vector(Resources(0, max_free_bytes))) & remaining
+    instance_type = offerings.by_price[lowest_bit(largest)].type
+    missing_bytes = requested_bytes - max_free_bytes
+    if instance_type.overhead.memory_bytes < max(missing_bytes, SYSTEM_MEMORY_MIB * _MIB):
+        return None
+    return f", since {describe_reserved_memory(instance_type)}"
+
+
+def _advice_for_storage(offerings: OfferingIndex, pool: NodePool, remaining: OfferingMask, requested_bytes: int) -> str:
+    """Return how to get more ephemeral storage: from local disks if they are large enough, or else the root disk."""
+    class_text = f"EC2NodeClass {pool.node_class}"
+    local_disk_sizes_gb = (int(size) for size in offerings.label_values(remaining, names.LOCAL_NVME) if size.isdigit())
+    largest_gb = max(local_disk_sizes_gb, default=0)
+    if largest_gb * _USABLE_BYTES_PER_GB < requested_bytes:
+        return f"set a larger root disk in blockDeviceMappings of {class_text}"
+    return (
+        f"set instanceStorePolicy: RAID0 in {class_text}, so that pods use the local disks of these types "
+        f"(up to {largest_gb} GB), which cost nothing extra"
+    )
+
+
+def _describe_max_free(offerings: OfferingIndex, mask: OfferingMask, resource_index: int, group: PodGroup) -> str:
+    """Return the most that any offering in ``mask`` has free of a resource, in Gi if the pods ask in Gi or Ti."""
+    resource = offerings.resources[resource_index]
+    max_free = offerings.max_free_capacity(mask, resource_index)
+    if max_free >= _GIB:
+        requested = offerings.to_vector(group.requests)[resource_index]
+        if format_amount(resource, requested).endswith(("Gi", "Ti")):
+            tenths_of_gib = max_free * 10 // _GIB  # rounded down, so that a request of this size fits
+            return f"{tenths_of_gib / 10:g}Gi"
+    return format_rounded(resource, max_free)
