@@ -69,7 +69,9 @@ def _may_use_job_node(cluster: ClusterState, pod: Pod) -> bool:
     workload = cluster.snapshot.workloads.get(workload_of(cluster, pod.owner_uid))
     workload_created_at = workload.meta.created_at if workload is not None else None
     is_new_workload = workload_created_at is not None and workload_created_at > recent_since
-    return not is_new_workload and not replicas_of(cluster, pod.owner_uid).ready_count
+    if is_new_workload:
+        return False
+    return replicas_of(cluster, pod.owner_uid).ready_count == 0
 
 
 def _are_all_job_nodes_small(cluster: ClusterState) -> bool:

@@ -78,7 +78,10 @@ def _without_hosts(pod: Pod, hostnames: tuple[str, ...]) -> Pod:
 
 
 def _with_gang_affinity(snapshot: Snapshot, pod: Pod, zones: Sequence[str]) -> Pod:
-    """Return the pod with an affinity to the other members of its gang, if they must share a topology domain."""
+    """Return the pod with an affinity to the other members of its gang, if they must share a topology domain.
+
+    After a back-off, such a pod also prefers the next of ``zones``, whichever label defines the domain.
+    """
     topology_key = _shared_topology_key(snapshot, pod)
     if not topology_key:
         return pod
