@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from agent.core.lifecycle import image_tests
-from agent.core.lifecycle.image_bakes import bake_progress, image_expiry
+from agent.core.lifecycle.image_bakes import bake_progress, builder_capacity, image_expiry
 from agent.core.lifecycle.image_bakes.bake_recipes import BakeRecipe
 from agent.core.provisioning.baking.cycle import BakingCycle
 from agent.model import actions, names
@@ -84,7 +84,7 @@ def _advance_architecture(
     create_image = _image_creation(cycle, node_class, recipe, record)
     record, test = _advance_test(cycle, node_class, recipe, record)
 
-    images = image_bakes.usable_images(cycle.cluster, cycle.baking, recipe, record)
+    images = image_expiry.usable_images(cycle.cluster, cycle.baking, recipe, record)
     proven = next((image for image in images if image.id == record.proven_image), None)
     newest = images[0] if images else None
     return BakeProgress(recipe, record, newest_image=newest, proven_image=proven, test=test, create_image=create_image)
@@ -120,7 +120,7 @@ def _advance_bake(cycle: BakingCycle, recipe: BakeRecipe, record: BakeRecord) ->
         return replace(record, failure="the base image or the script has changed")
     if cycle.pods_hit_cluster_limit:
         purpose = "a node for pending pods fits within the cluster-wide limits"
-    elif image_bakes.quota_errors_caused_by(cycle.cluster, builder):
+    elif builder_capacity.quota_errors_caused_by(cycle.cluster, builder):
         purpose = "a new node fits within EC2's vCPU quota"
     else:
         return record
