@@ -11,7 +11,8 @@ There are three methods, by how much time the notice leaves:
 
 from datetime import datetime
 
-from agent.core.disruption.methods.method import DisruptionMethod, ForcefulMethod
+from agent.core.disruption.methods.forceful import ForcefulMethod
+from agent.core.disruption.methods.rolling import RollingMethod
 from agent.core.disruption_blockers.blocker import START_DELAYING_KINDS
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.node_blockers import find_blockers
@@ -22,7 +23,7 @@ from agent.core.state.disruption_times import maintenance_at
 from agent.model import names
 
 
-class MaintenanceMethod(DisruptionMethod):
+class MaintenanceMethod(RollingMethod):
     """Replaces nodes before their scheduled maintenance begins."""
 
     reason = "Maintenance"
@@ -84,12 +85,12 @@ class InterruptionMethod(ForcefulMethod):
         return starts_at - time_to_drain(candidate) if starts_at is not None else None
 
     def _why_maintenance_is_imminent(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return a message if the node's maintenance is too near to wait for a budget or a replacement, else None."""
+        """Return a message if the node's maintenance is still ahead, but too near to wait for a budget. Else None."""
         drain_from = self.due_at(candidate)
         if drain_from is None or cluster.snapshot.now < drain_from:
             return None
-        # This method ignores all blockers, but maintenance must not override those such as data on the node. Only
-        # blockers that merely delay a disruption give way.
+        # An interrupted node is drained whatever blocks it. So a node with a real obstacle, such as data, must not
+        # count as interrupted.
         blockers = find_blockers(cluster, candidate, MaintenanceMethod.reason)
         if any(blocker.kind not in START_DELAYING_KINDS for blocker in blockers):
             return None
