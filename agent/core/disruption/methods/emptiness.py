@@ -5,12 +5,13 @@ empty node is not removed if it was launched for pods that have yet to arrive, i
 that the user has asked for), if its NodePool is static (has ``spec.replicas``), or if it is a load balancer's last
 target.
 
-Unlike the default in ``DisruptionMethod``, this needs no simulation, because no pod has to move.
+This method needs no simulation, because no pod has to move.
 """
 
 from collections.abc import Sequence
+from collections.abc import Set as AbstractSet
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Final, override
 
 from agent.core.disruption.methods.method import DisruptionMethod
 from agent.core.disruption.nodes_awaiting_pods import claims_awaiting_pods
@@ -18,7 +19,7 @@ from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation.endless_drains import last_target_blocker
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.node_blockers import find_blockers
+from agent.core.disruption_blockers.node_blockers import find_blockers, find_first_blocker
 from agent.core.draining.pod_destinations import CAP_CODES
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
@@ -40,99 +41,109 @@ class EmptinessMethod(DisruptionMethod):
 
     reason = "Empty"
 
+    @override
     def why_disrupt(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return a message about how long the node has been empty.
-
-        Returns None if the node has pods or provides headroom, or if its pool does not remove empty nodes.
-        """
-        if candidate.pods or why_never_consolidated(candidate):
-            return None
-        if candidate.pool.consolidation_policy not in _POLICIES_THAT_REMOVE_EMPTY_NODES:
+        """Return a message about how long the node has been empty, or None unless ``is_empty_and_unneeded``."""
+        if not is_empty_and_unneeded(candidate):
             return None
         since = candidate.idle_since
         idle_seconds = (cluster.snapshot.now - since).total_seconds() if since is not None else 0
         state = f"has been empty for {format_duration(idle_seconds)}" if idle_seconds >= 1 else "is empty"
         return f"node {candidate.node.name} {state}"
 
+    @override
     def _why_inapplicable(self, cluster: ClusterState, candidate: Candidate) -> str:
-        """Return why the node is not removed as empty: its pods, a static pool or headroom."""
-        del cluster
+        """Tell `joinery explain` why the node is not removed as empty: its pods, a static pool or headroom."""
         if not candidate.pods:
             return why_never_consolidated(candidate)
         first_pod, *other_pods = sorted(pod.key for pod in candidate.pods)
         more = f" and {len(other_pods)} more" if other_pods else ""
         return f"{first_pod}{more} would need another node"
 
+    @override
     def disrupt(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
         """Disrupt the empty nodes that nothing blocks, and record what blocks the others."""
-        cluster = plan.cluster
-        messages = self._messages_by_claim(cluster, candidates)
-        if not messages or _has_pod_awaiting_scheduler(cluster):
+        empty_nodes = _removable_nodes(plan, candidates)
+        if not empty_nodes or _has_pod_awaiting_scheduler(plan.cluster):
             return
 
-        awaiting_pods = claims_awaiting_pods(plan.cluster, plan.scheduled)
         limited_pools = _pools_at_limit(plan)
         chosen: list[Candidate] = []
         removed_names = set(plan.disrupted)
-        for candidate in candidates:
-            if candidate.claim.name not in messages or candidate.claim.name in awaiting_pods:
-                continue
-            # An empty node that uses up a limit at which pods are pending need not wait for all of consolidateAfter.
-            wait_ends_at = _end_of_shortened_wait(plan, candidate)
-            is_wait_cut_short = False
-            if wait_ends_at is not None:
-                plan.findings.recheck_times.append(wait_ends_at)
-                is_wait_cut_short = wait_ends_at <= cluster.snapshot.now and candidate.pool.name in limited_pools
-            # ``is_ready``: nodes that have long been NotReady use up the budget only for other NotReady nodes.
-            blocker = (
-                self._own_blocker(plan, candidate, is_wait_cut_short=is_wait_cut_short)
-                or last_target_blocker(cluster, candidate, removed_names)
-                or plan.budgets.find_blocker(candidate.pool, self.reason, is_ready=candidate.node.ready == "True")
-            )
-            if blocker is not None:
+        for candidate in empty_nodes:
+            if recheck_at := _end_of_shortened_wait(plan, candidate):
+                plan.findings.recheck_times.append(recheck_at)
+            if blocker := _current_blocker(plan, candidate, removed_names, limited_pools):
                 plan.findings.record_blocker(candidate.node.name, blocker, self.reason)
                 continue
             plan.use_budget(candidate, self.reason)
             chosen.append(candidate)
             removed_names.add(candidate.node.name)
         if chosen:
-            plan.disrupt(chosen, self.reason, messages)
-
-    def _own_blocker(
-        self, plan: DisruptionPlanBuilder, candidate: Candidate, *, is_wait_cut_short: bool
-    ) -> DisruptionBlocker | None:
-        """Return the first blocker that does not depend on the other nodes that are removed, or None.
-
-        With ``is_wait_cut_short``, the rest of the node's consolidateAfter is no blocker.
-        """
-        if gang_blocker := plan.gang_blockers.get(candidate.claim.name):
-            return gang_blocker
-        for blocker in find_blockers(plan.cluster, candidate, self.reason):
-            # `consolidateAfter: Never` has no end time, and is never cut short.
-            is_finite_wait = blocker.kind is BlockerKind.CONSOLIDATE_AFTER and blocker.until is not None
-            if not (is_finite_wait and is_wait_cut_short):
-                return blocker
-        return None
+            plan.disrupt(chosen, self.reason, self._messages_by_claim(plan.cluster, chosen))
 
 
 def empty_nodes_to_be_removed(plan: DisruptionPlanBuilder) -> list[Candidate]:
     """Return the empty nodes that only wait for their turn in the budget, or for a blocker with a known end.
 
-    This predicts ``EmptinessMethod.disrupt`` for consolidation, which waits for these nodes and moves no pods to them.
-    A lasting blocker that you add there is needed here too.
+    Consolidation waits for these nodes, and moves no pods to them.
     """
-    cluster = plan.cluster
-    method = EmptinessMethod()
-    skipped_names = plan.disrupted | claims_awaiting_pods(plan.cluster, plan.scheduled) | plan.gang_blockers.keys()
-    nodes: list[Candidate] = []
-    for candidate in plan.candidates:
-        if not method.why_disrupt(cluster, candidate) or candidate.claim.name in skipped_names:
-            continue
-        blocker = last_target_blocker(cluster, candidate, plan.disrupted) or method.find_blocker(cluster, candidate)
-        is_unblocked_soon = blocker is None or blocker.is_temporary
-        if is_unblocked_soon and plan.budgets.size(candidate.pool, method.reason) > 0:
-            nodes.append(candidate)
-    return nodes
+    return [c for c in _removable_nodes(plan, plan.candidates) if not _has_lasting_blocker(plan, c)]
+
+
+def _removable_nodes(plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Return the empty, unneeded nodes that are not yet disrupted, and that no pod is on its way to."""
+    empty_nodes = [c for c in candidates if is_empty_and_unneeded(c) and c.claim.name not in plan.disrupted]
+    if not empty_nodes:
+        return []
+    awaiting_pods = claims_awaiting_pods(plan.cluster, plan.scheduled)
+    return [c for c in empty_nodes if c.claim.name not in awaiting_pods]
+
+
+def _current_blocker(
+    plan: DisruptionPlanBuilder, candidate: Candidate, removed_names: AbstractSet[str], limited_pools: set[str]
+) -> DisruptionBlocker | None:
+    """Return what blocks the node now: its gang, a rule, being a load balancer's last target, or the budget."""
+    return (
+        plan.gang_blockers.get(candidate.claim.name)
+        or _rule_blocker(plan, candidate, limited_pools)
+        or last_target_blocker(plan.cluster, candidate, removed_names)
+        # Nodes that have long been NotReady use up the budget only for other NotReady nodes.
+        or plan.budgets.find_blocker(candidate.pool, EmptinessMethod.reason, is_ready=candidate.node.ready == "True")
+    )
+
+
+def _has_lasting_blocker(plan: DisruptionPlanBuilder, candidate: Candidate) -> bool:
+    """Return whether one of the four checks of ``_current_blocker`` blocks the node with no end in sight."""
+    if candidate.claim.name in plan.gang_blockers:
+        return True
+    blocker = last_target_blocker(plan.cluster, candidate, plan.disrupted)
+    blocker = blocker or find_first_blocker(plan.cluster, candidate, EmptinessMethod.reason)
+    if blocker is not None and not blocker.is_temporary:
+        return True
+    return plan.budgets.size(candidate.pool, EmptinessMethod.reason) <= 0
+
+
+def _rule_blocker(
+    plan: DisruptionPlanBuilder, candidate: Candidate, limited_pools: set[str]
+) -> DisruptionBlocker | None:
+    """Return the first of ``find_blockers``. In ``limited_pools``, consolidateAfter ends with the shortened wait."""
+    wait_ends_at = _end_of_shortened_wait(plan, candidate)
+    has_waited = wait_ends_at is not None and wait_ends_at <= plan.cluster.snapshot.now
+    is_wait_cut_short = has_waited and candidate.pool.name in limited_pools
+    for blocker in find_blockers(plan.cluster, candidate, EmptinessMethod.reason):
+        # `consolidateAfter: Never` has no end time, and is never cut short.
+        is_finite_wait = blocker.kind is BlockerKind.CONSOLIDATE_AFTER and blocker.until is not None
+        if not (is_finite_wait and is_wait_cut_short):
+            return blocker
+    return None
+
+
+def is_empty_and_unneeded(candidate: Candidate) -> bool:
+    """Return whether the node has no pods and provides no headroom, and its pool removes empty nodes."""
+    if candidate.pods or why_never_consolidated(candidate):
+        return False
+    return candidate.pool.consolidation_policy in _POLICIES_THAT_REMOVE_EMPTY_NODES
 
 
 def why_never_consolidated(candidate: Candidate) -> str:
