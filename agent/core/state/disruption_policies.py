@@ -68,6 +68,8 @@ class DisruptionPolicy(NamedTuple):
         return "terminationGracePeriod" if self.ec2_deadline is None else "EC2's deadline"
 
 
+UNDERUTILIZED: Final = "Underutilized"
+"""The node's pods would be cheaper elsewhere."""
 CLOSED: Final = "Closed"
 """The NodePool is in its closed hours, a schedule during which it runs no nodes."""
 DELETED: Final = "Deleted"
@@ -83,7 +85,7 @@ STOPPED: Final = "Stopped"
 
 POLICIES_BY_REASON: Final[dict[ReasonCode, DisruptionPolicy]] = {
     "Empty": DisruptionPolicy(Urgency.CONSOLIDATION, budget_reason="Empty", ignores_stuck_drains=True),
-    "Underutilized": DisruptionPolicy(Urgency.CONSOLIDATION, budget_reason="Underutilized"),
+    UNDERUTILIZED: DisruptionPolicy(Urgency.CONSOLIDATION, budget_reason=UNDERUTILIZED),
     "Drifted": DisruptionPolicy(
         Urgency.DRIFT,
         budget_reason="Drifted",

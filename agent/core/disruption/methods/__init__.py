@@ -1,5 +1,6 @@
 """One module for each reason to disrupt a node, like Karpenter's disruption methods.
 
-Start with ``method``, which has the base classes and the default algorithm. ``drift`` is a typical subclass: it only
-says which nodes it applies to. ``run_in_order`` lists the methods, and runs them.
+Start with ``method``, which has the interface. ``rolling`` and ``forceful`` have the two shared algorithms. ``drift``
+is a typical subclass: it only says which nodes it applies to. ``run_in_order`` lists the methods, and runs them.
+``underutilization`` has two parts of its own: ``underutilization_triage`` and ``underutilization_search``.
 """
