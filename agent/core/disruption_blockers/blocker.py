@@ -7,7 +7,7 @@ A *node pod* is one that an operator or a storage driver runs for its node, such
 
 from datetime import datetime
 from enum import StrEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -108,6 +108,19 @@ class DisruptionBlocker(msgspec.Struct, frozen=True):
     def as_blocked_node(self, node: str, reason: ReasonCode) -> BlockedNode:
         """Return this blocker as an entry for the plan's list of blocked nodes."""
         return BlockedNode(node, reason, self.source, self.message, self.until, self.kind)
+
+
+class BlockingObject(NamedTuple):
+    """The parts of ``DisruptionBlocker.source`` or ``BlockedNode.blocker``, such as "Pod" and "shop/web-0"."""
+
+    kind: str
+    key: str
+
+    @classmethod
+    def parse(cls, source: str) -> BlockingObject:
+        """Split a source, which is written as "Kind namespace/name" or "Kind name"."""
+        kind, _, key = source.partition(" ")
+        return cls(kind, key)
 
 
 def format_time(time: datetime, now: datetime) -> str:

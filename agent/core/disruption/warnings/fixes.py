@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from agent.core.disruption_blockers.blocker import BlockerKind
+from agent.core.disruption_blockers.blocker import BlockerKind, BlockingObject
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.node_blockers import find_first_blocker
 from agent.core.draining.workloads.downtime_causes import belongs_to_operator, edits_to_unblock_pdb
@@ -18,32 +18,48 @@ from agent.model.reasons import BlockedNode, Reason, ReasonCode
 
 def describe_with_fix(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> str:
     """Return the cause's message with a fix. Never suggest destroying data: no user has asked to remove the node."""
-    sentences = [cause.message]
-    if cause.kind == BlockerKind.DATA:
-        # `find_first_blocker` also names any further blocker, so that the user does not give up data in vain.
-        detailed = find_first_blocker(cluster, candidate, cause.reason)
-        if detailed is not None and detailed.kind is BlockerKind.DATA:
-            sentences = [detailed.message]
+    return ". ".join([_message_of(cluster, candidate, cause), *_fixes_for(cluster, candidate, cause)])
 
-    object_kind, _, key = cause.blocker.partition(" ")
-    namespace, _, name = key.partition("/")
-    if cause.kind == BlockerKind.NO_CONTROLLER:
-        sentences.append(f"Delete the pod, or allow its eviction: {allow_eviction(namespace, name)}")
-    elif cause.kind == BlockerKind.PDB and any(len(find_pdbs_of(cluster, pod)) > 1 for pod in candidate.pods):
-        # The Eviction API rejects every pod that more than one PodDisruptionBudget selects.
-        sentences.append(
-            "Select each pod with only one PodDisruptionBudget. To list them: "
-            f"`kubectl get pdb -n {shell_quote(namespace)}`"
-        )
-    elif cause.kind == BlockerKind.PDB and object_kind == "PodDisruptionBudget":
-        sentences += [_pdb_fix(cluster, pdb) for pdb in cluster.pdbs_by_namespace.get(namespace, ()) if pdb.key == key]
-    elif cause.kind == BlockerKind.TIED_REPLICAS:
-        sentences.append(f"To remove it anyway: {delete_node_command('nodeclaim', candidate.claim.name)}")
-    return ". ".join(sentences)
+
+def _message_of(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> str:
+    """Return the cause's message. For data, it names any further blocker, so that no data is given up in vain."""
+    if cause.kind == BlockerKind.DATA:
+        detailed = find_first_blocker(cluster, candidate, cause.reason)
+        if detailed is not None and detailed.kind == BlockerKind.DATA:
+            return detailed.message
+    return cause.message
+
+
+def _fixes_for(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> list[str]:
+    """Return the sentences that say how to remove the cause. Most kinds have none."""
+    source = BlockingObject.parse(cause.blocker)
+    namespace, _, name = source.key.partition("/")
+    match cause.kind:
+        case BlockerKind.NO_CONTROLLER:
+            return [f"Delete the pod, or allow its eviction: {allow_eviction(namespace, name)}"]
+        case BlockerKind.PDB if _has_pod_with_several_pdbs(cluster, candidate):
+            command = f"kubectl get pdb -n {shell_quote(namespace)}"
+            return [f"Select each pod with only one PodDisruptionBudget. To list them: `{command}`"]
+        case BlockerKind.PDB if source.kind == "PodDisruptionBudget":
+            pdbs = cluster.pdbs_by_namespace.get(namespace, ())
+            return [_pdb_fix(cluster, pdb) for pdb in pdbs if pdb.key == source.key]
+        case BlockerKind.TIED_REPLICAS:
+            return [f"To remove it anyway: {delete_node_command('nodeclaim', candidate.claim.name)}"]
+        case _:
+            return []
+
+
+def _has_pod_with_several_pdbs(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether any pod of the node has more than one PodDisruptionBudget. The Eviction API rejects such a pod."""
+    return any(len(find_pdbs_of(cluster, pod)) > 1 for pod in candidate.pods)
 
 
 def _pdb_fix(cluster: ClusterState, pdb: PodDisruptionBudget) -> str:
-    """Return a sentence on how to make the PodDisruptionBudget allow an eviction."""
+    """Return a sentence on how to make the PodDisruptionBudget allow an eviction.
+
+    For example: "To allow the eviction, if one pod can be down for a while, give its PodDisruptionBudget
+    maxUnavailable: 1 instead: `kubectl edit pdb -n shop web`".
+    """
     if belongs_to_operator(cluster, pdb):  # the operator would undo an edit
         return f"If all its pods are ready, {SuggestedEdit.ADD_DATABASE_INSTANCE}"
     edits = edits_to_unblock_pdb(cluster, pdb)
