@@ -11,9 +11,9 @@ So the timeout for the warning starts only when the pool has opened and the pods
 """
 
 from collections.abc import Iterator
-from datetime import datetime
+from datetime import datetime, timedelta
+from typing import Final
 
-from agent.core.disruption.warnings.blocker_endings import LONG_WEEKEND
 from agent.core.draining.drain_state import wait_timeout
 from agent.core.draining.failing_replacement_pods import stalled_move_warnings
 from agent.core.provisioning.nodepool_fit import may_run_in
@@ -23,6 +23,9 @@ from agent.core.state.cron_windows import launches_resume_at
 from agent.core.state.failing_pods import has_start_error
 from agent.model.kubernetes import NodePool, Pod
 from agent.model.plan import Notice
+
+LONG_WEEKEND: Final = timedelta(days=4)
+"""A problem that ends when a closed pool opens gets no warning, unless the pool is closed for longer than this."""
 
 
 def postponed_stalled_move_warnings(cluster: ClusterState) -> Iterator[tuple[datetime, Notice]]:

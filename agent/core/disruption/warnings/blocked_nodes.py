@@ -92,4 +92,5 @@ def _dead_node(cluster: ClusterState, candidate: Candidate) -> _DeadNode | None:
     is_stopped = instance is not None and instance.state == "stopped"
     if blocker is None or is_stopped:  # a stopped instance has its own warning
         return None
-    return _DeadNode(blocker, warn_at=node.ready_since + _DEAD_AFTER)
+    unready_since = node.ready_since  # the last change of `ready`, in either direction
+    return _DeadNode(blocker, warn_at=unready_since + _DEAD_AFTER)

@@ -7,13 +7,16 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import Final
 
-from agent.core.disruption_blockers.blocker import PDB_KINDS, BlockerKind, DisruptionBlocker
+from agent.core.disruption_blockers.blocker import BlockerKind, BlockingObject, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.failing_replacement_pods import stalled_move_warnings
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.eviction_rules import pods_selected_by_pdb
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod
+
+_SETTLING_TIME: Final = timedelta(minutes=30)
+"""A pod is *unsettled* for this long while it starts or terminates. A blocker may end once it has settled."""
 
 KINDS_NEEDING_USER: Final = frozenset(
     {
@@ -25,29 +28,33 @@ KINDS_NEEDING_USER: Final = frozenset(
         BlockerKind.OVERLAP,
     }
 )
-"""The kinds of blockers that never end by themselves."""
-
-POD_STARTUP_TIME: Final = timedelta(minutes=30)
-"""An unready pod that is younger than this is *unsettled*: it may still become ready, and so end a blocker.
-
-It is also how long a pool counts as just opened.
-"""
-LONG_WEEKEND: Final = timedelta(days=4)
-"""A problem that ends when a closed pool opens gets no warning, unless the pool is closed for longer than this."""
+"""The kinds that never end by themselves. A kind that only sometimes does has a case in ``needs_user_action``."""
 
 
 def needs_user_action(cluster: ClusterState, candidate: Candidate, blocker: DisruptionBlocker) -> bool:
     """Return whether only a user can end the blocker. Jobs, rollouts and other drains end by themselves."""
-    ends_at_grace_period = blocker.until is not None and candidate.claim.termination_grace_seconds is not None
-    if blocker.is_temporary or ends_at_grace_period:
+    if _has_known_end(candidate, blocker):
         return False
-    if blocker.kind in PDB_KINDS:
-        return not may_pdb_recover(cluster, blocker.source)
-    if blocker.kind is BlockerKind.REPLICAS:
-        # This relies on the blocker having its source written as "Pod namespace/name".
-        blocking_pods = (pod for pod in candidate.pods if f"Pod {pod.key}" == blocker.source)
-        return any(_lacks_replicas_indefinitely(cluster, pod) for pod in blocking_pods)
-    return blocker.kind in KINDS_NEEDING_USER or blocker.kind is BlockerKind.PROTECTED_POD
+    match blocker.kind:
+        case BlockerKind.PDB | BlockerKind.NODE_POD_PDB:
+            return not may_pdb_recover(cluster, blocker.source)
+        case BlockerKind.REPLICAS:
+            source = BlockingObject.parse(blocker.source)
+            blocking_pods = (pod for pod in candidate.pods if source == BlockingObject("Pod", pod.key))
+            return any(_lacks_replicas_indefinitely(cluster, pod) for pod in blocking_pods)
+        case BlockerKind.PROTECTED_POD:
+            return True  # a do-not-disrupt annotation with a duration would have had a known end
+        case _:
+            return blocker.kind in KINDS_NEEDING_USER
+
+
+def _has_known_end(candidate: Candidate, blocker: DisruptionBlocker) -> bool:
+    """Return whether the blocker is sure to end.
+
+    For a PDB, ``until`` is only when to check again, unless the node's terminationGracePeriod overrides the PDB.
+    """
+    ends_at_grace_period = blocker.until is not None and candidate.claim.termination_grace_seconds is not None
+    return blocker.is_temporary or ends_at_grace_period
 
 
 def _lacks_replicas_indefinitely(cluster: ClusterState, pod: Pod) -> bool:
@@ -63,10 +70,9 @@ def _pods_with_replacement_warning(cluster: ClusterState) -> set[str]:
     return {warning.uid for _, warning in stalled_move_warnings(cluster)}
 
 
-def may_pdb_recover(cluster: ClusterState, blocking_object: str) -> bool:
-    """Return whether the PodDisruptionBudget, written as ``Kind namespace/name``, selects an unsettled pod."""
-    _kind, _, pdb_key = blocking_object.partition(" ")
-    return cluster.once(_pdb_has_unsettled_pod, pdb_key)
+def may_pdb_recover(cluster: ClusterState, source: str) -> bool:
+    """Return whether a blocker's ``source`` is a PodDisruptionBudget that selects an unsettled pod."""
+    return cluster.once(_pdb_has_unsettled_pod, BlockingObject.parse(source).key)
 
 
 def _pdb_has_unsettled_pod(cluster: ClusterState, pdb_key: str) -> bool:
@@ -81,6 +87,6 @@ def _has_unsettled_pod(cluster: ClusterState, pods: Iterable[Pod]) -> bool:
         if pod.is_finished or is_serving:
             continue
         changed_at = pod.meta.deleted_at or pod.meta.created_at or now
-        if now - changed_at < POD_STARTUP_TIME:
+        if now - changed_at < _SETTLING_TIME:
             return True
     return False

@@ -10,12 +10,9 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
-from agent.core.disruption.methods.emptiness import EmptinessMethod
+from agent.core.disruption.methods.emptiness import EmptinessMethod, is_empty_and_unneeded
 from agent.core.disruption.methods.underutilization import UnderutilizationMethod
-from agent.core.disruption.warnings.blocker_endings import (
-    POD_STARTUP_TIME,
-    needs_user_action,
-)
+from agent.core.disruption.warnings.blocker_endings import needs_user_action
 from agent.core.disruption.warnings.fixes import describe_with_fix, with_silencing_advice
 from agent.core.disruption_blockers.blocker import BlockerKind
 from agent.core.disruption_blockers.candidates import Candidate
@@ -25,6 +22,7 @@ from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG, blocked_node_wa
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import launches_resume_at
 from agent.core.state.disruption_policies import POLICIES_BY_REASON
+from agent.model.kubernetes import NodePool
 from agent.model.plan import Notice
 from agent.model.reasons import BlockedNode, Reason, ReasonCode
 from agent.model.resources import Resources
@@ -33,6 +31,12 @@ _INTENDED_KINDS: Final = frozenset({BlockerKind.CONSOLIDATE_AFTER, BlockerKind.P
 """The kinds of blockers that the user has configured on the pool on purpose."""
 _STALLED_AFTER: Final = timedelta(minutes=45)
 """The manual promises a warning within the hour."""
+_JUST_OPENED_FOR: Final = timedelta(minutes=30)
+"""How long the pods of a pool that has opened may take to become ready."""
+_WARN_WHILE_CLOSED_AFTER: Final = timedelta(days=1)
+"""A node stalled for this long keeps its warning at night, so that it is not sent again each morning."""
+_SMALL_JOBS_PER_NODE: Final = 4
+"""A node's Jobs are small if it could hold their total requests more than this many times."""
 
 
 class _Due(NamedTuple):
@@ -45,21 +49,16 @@ class _Due(NamedTuple):
 def long_blocked_warning(cluster: ClusterState, candidate: Candidate, blocked: Sequence[BlockedNode]) -> Notice | None:
     """Return a warning if the node should have been removed long ago, and is not blocked on purpose; else None."""
     oldest_job_start = min((pod.started_at for pod in candidate.pods_to_wait_for if pod.started_at), default=None)
-    due = _due_by_drift_or_expiry(cluster, candidate) or _due_by_consolidation(cluster, candidate, oldest_job_start)
+    due = _due_by_drift_or_expiry(cluster, candidate) or _due_by_consolidation(candidate, oldest_job_start)
     if due is None:
         return None
-    blocked_since = due.since if oldest_job_start is None else min(due.since, oldest_job_start)
-    if cluster.snapshot.now - blocked_since < BLOCKED_TOO_LONG:
+    now = cluster.snapshot.now
+    is_long_due = now - due.since >= BLOCKED_TOO_LONG
+    has_long_running_job = oldest_job_start is not None and now - oldest_job_start >= BLOCKED_TOO_LONG
+    if not (is_long_due or has_long_running_job):
         return None
 
-    causes = [
-        blocker.as_blocked_node(candidate.node.name, due.reason)
-        for blocker in find_blockers(cluster, candidate, due.reason)
-    ]
-    if not causes:
-        # Only the plan knows of a disruption budget that is used up, or of a pod that fits nowhere else.
-        causes = [entry for entry in blocked if entry.reason == due.reason][:1]
-    causes = [cause for cause in causes if not _is_caused_by_closed_hours(cluster, candidate, cause)]
+    causes = _unexpected(cluster, candidate, _all_causes(cluster, candidate, due.reason, blocked))
     if not causes or any(cause.kind in _INTENDED_KINDS for cause in causes):
         return None
     description = describe_with_fix(cluster, candidate, causes[0])
@@ -74,21 +73,37 @@ def stalled_warning(cluster: ClusterState, candidate: Candidate, blocked: Sequen
     if due is None or cluster.snapshot.now < _stalled_at(candidate, due):
         return None
 
-    node = candidate.node
-    causes: list[BlockedNode] = []
-    for blocker in find_blockers(cluster, candidate, due.reason):
-        if needs_user_action(cluster, candidate, blocker):
-            causes.append(blocker.as_blocked_node(node.name, due.reason))
-    for entry in blocked:  # only the plan knows of a pod that fits nowhere else
-        if entry.reason == due.reason and entry.kind == BlockerKind.NO_TARGET_NODE and entry.until is None:
-            causes.append(entry)
-    causes = [cause for cause in causes if not _is_caused_by_closed_hours(cluster, candidate, cause)]
+    causes = _unexpected(cluster, candidate, _causes_needing_user(cluster, candidate, due.reason, blocked))
     if not causes:
         return None
 
+    node = candidate.node
     state = f"has been {due.reason} since {due.since.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
     message = f"node {node.name} {state}, but {describe_with_fix(cluster, candidate, causes[0])}"
     return with_silencing_advice(Notice("Node", node.name, Reason("NodeKept", message), uid=node.meta.uid), due.reason)
+
+
+def _all_causes(
+    cluster: ClusterState, candidate: Candidate, reason: ReasonCode, blocked: Sequence[BlockedNode]
+) -> list[BlockedNode]:
+    """Return the node's own blockers. Without any, return what stopped the plan, such as a budget that is used up."""
+    blockers = find_blockers(cluster, candidate, reason)
+    own = [blocker.as_blocked_node(candidate.node.name, reason) for blocker in blockers]
+    return own or [entry for entry in blocked if entry.reason == reason][:1]
+
+
+def _causes_needing_user(
+    cluster: ClusterState, candidate: Candidate, reason: ReasonCode, blocked: Sequence[BlockedNode]
+) -> list[BlockedNode]:
+    """Return the node's own blockers that only a user can end, and then its pods' lasting lack of another node."""
+    causes: list[BlockedNode] = []
+    for blocker in find_blockers(cluster, candidate, reason):
+        if needs_user_action(cluster, candidate, blocker):
+            causes.append(blocker.as_blocked_node(candidate.node.name, reason))
+    for entry in blocked:  # only the plan knows of a pod that fits nowhere else
+        if entry.reason == reason and entry.kind == BlockerKind.NO_TARGET_NODE and entry.until is None:
+            causes.append(entry)
+    return causes
 
 
 def _stalled_at(candidate: Candidate, due: _Due) -> datetime:
@@ -107,13 +122,11 @@ def _due_by_drift_or_expiry(cluster: ClusterState, candidate: Candidate) -> _Due
     return min(past, key=lambda due: due.since, default=None)
 
 
-def _due_by_consolidation(
-    cluster: ClusterState, candidate: Candidate, oldest_job_start: datetime | None
-) -> _Due | None:
+def _due_by_consolidation(candidate: Candidate, oldest_job_start: datetime | None) -> _Due | None:
     """Return since when the node has been empty, or has run only small Jobs. None if it has not."""
     if candidate.idle_since is None:
         return None
-    if EmptinessMethod().why_disrupt(cluster, candidate):
+    if is_empty_and_unneeded(candidate):
         return _Due(EmptinessMethod.reason, candidate.idle_since)
     is_static_pool = candidate.pool.replicas is not None
     if oldest_job_start is not None and not is_static_pool and _runs_only_small_jobs(candidate):
@@ -122,32 +135,38 @@ def _due_by_consolidation(
 
 
 def _runs_only_small_jobs(candidate: Candidate) -> bool:
-    """Return whether the node has only pods that must finish, and they request under a quarter of each resource."""
+    """Return whether the node has only pods that must finish, and they are small."""
     if len(candidate.pods_to_wait_for) != len(candidate.pods) or candidate.headroom:
         return False
+    allocatable = candidate.node.allocatable
     requests = Resources.total(pod.requests for pod in candidate.pods_to_wait_for)
-    return all(4 * amount < candidate.node.allocatable.amount(name) for name, amount in requests.items() if amount)
+    return all(_SMALL_JOBS_PER_NODE * amount < allocatable.amount(name) for name, amount in requests.items() if amount)
 
 
-def _is_caused_by_closed_hours(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> bool:
-    """Return whether the node's pool is closed or has just opened, and the cause is a lack of nodes or replicas.
-
-    Such a lack is expected then, and gets no warning. ``launches_resume_at`` is None for a pool that is open.
-    """
+def _unexpected(cluster: ClusterState, candidate: Candidate, causes: list[BlockedNode]) -> list[BlockedNode]:
+    """Return the causes, less the shortages that are normal while a pool is closed or has just opened."""
+    if not causes:
+        return []
     now = cluster.snapshot.now
-    pool = candidate.pool
-    is_or_was_closed = launches_resume_at(pool, now) or launches_resume_at(pool, now - POD_STARTUP_TIME)
-    if not is_or_was_closed:
-        return False
+    is_or_was_closed = _is_closed(candidate.pool, now) or _is_closed(candidate.pool, now - _JUST_OPENED_FOR)
+    if not is_or_was_closed or _stalled_long_ago_while_open(cluster, candidate):
+        return causes
+    return [cause for cause in causes if not _is_lack_of_nodes_or_replicas(cluster, candidate, cause)]
 
+
+def _stalled_long_ago_while_open(cluster: ClusterState, candidate: Candidate) -> bool:
     due = _due_by_drift_or_expiry(cluster, candidate)
-    if due is not None:
-        stalled_at = _stalled_at(candidate, due)
-        is_stalled_for_a_day = now - stalled_at > timedelta(days=1)
-        if is_stalled_for_a_day and not launches_resume_at(pool, stalled_at):
-            # It stalled while the pool was open. Its warning must not end each night, and be sent again each morning.
-            return False
+    if due is None:
+        return False
+    stalled_at = _stalled_at(candidate, due)
+    return cluster.snapshot.now - stalled_at > _WARN_WHILE_CLOSED_AFTER and not _is_closed(candidate.pool, stalled_at)
 
+
+def _is_closed(pool: NodePool, at: datetime) -> bool:
+    return launches_resume_at(pool, at) is not None
+
+
+def _is_lack_of_nodes_or_replicas(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> bool:
     if cause.kind == BlockerKind.PDB:
         return has_pdb_with_unready_pods(cluster, candidate)
     return cause.kind in {BlockerKind.NO_TARGET_NODE, BlockerKind.NO_REPLACEMENT, BlockerKind.REPLICAS}

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from datetime import UTC
 
 from agent.core.disruption.methods.closed_hours import ClosedHoursMethod
-from agent.core.disruption.warnings.blocker_endings import KINDS_NEEDING_USER, LONG_WEEKEND, may_pdb_recover
+from agent.core.disruption.warnings.blocker_endings import KINDS_NEEDING_USER, may_pdb_recover
 from agent.core.disruption.warnings.fixes import describe_with_fix
+from agent.core.disruption.warnings_during_closed_hours import LONG_WEEKEND
 from agent.core.disruption_blockers.blocker import PDB_KINDS, BlockerKind
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.delay_warnings import BLOCKED_TOO_LONG
