@@ -47,7 +47,7 @@ class InstanceTypeCatalog(tuple[InstanceType, ...]):  # noqa: SLOT001 - cached_p
     """The instance types of one EC2NodeClass. It compares equal to a plain tuple of them, and is encoded as one."""
 
     indexes: RecentResultsCache[Any, Any]
-    """The ``OfferingIndex`` tuples of recent decisions. Only ``core.provisioning.bin_packing.offering_index`` uses it.
+    """The ``OfferingIndex`` tuples of recent decisions. Only ``core.provisioning.bin_packing.index_cache`` uses it.
 
     Edited catalogs share this cache, so its keys must include the instance types, unlike those of ``once``.
     """

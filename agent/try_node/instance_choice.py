@@ -9,7 +9,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, lowest_bit
+from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import lowest_bit
 from agent.core.provisioning.instance_type_mismatches.empty_pools import explain_no_types
 from agent.core.provisioning.launch_drafts.factory import LaunchFactory
 from agent.core.provisioning.limits import LimitTracker

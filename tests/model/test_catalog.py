@@ -7,7 +7,8 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, OfferingIndexInput
+from agent.core.provisioning.bin_packing.index_cache import OfferingIndexInput, cached_indexes
+from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES
 from agent.model.catalog import InstanceTypeCatalog
 from agent.model.inputs.snapshot import Snapshot
 from tests.build import TYPES, instance_type, pod, pool, snapshot
@@ -17,7 +18,7 @@ def indexed(types, weights, daemons=()):
     by_weight = [
         OfferingIndexInput((pool(f"p{n}", weight=n),), (types,), BASE_RESOURCES, daemons) for n in range(weights)
     ]
-    return [index.by_price for index in OfferingIndex.of(*by_weight)]
+    return [index.by_price for index in cached_indexes(*by_weight)]
 
 
 def test_cached_indexes_for_many_weights_and_for_consolidation_do_not_evict_each_other():

@@ -15,7 +15,9 @@ A *mask* is a set of offerings, as the bits of an int, in which lower bits are c
 from bisect import bisect_left
 from collections.abc import Iterable
 
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, iter_bits, lowest_bit
+from agent.core.provisioning.bin_packing.launch_offerings import cheapest_types, narrow_to_one_launch
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, iter_bits, lowest_bit
 from agent.core.provisioning.bin_packing.problem import NewNode
 from agent.core.provisioning.limit_usage import amount_of_type, amounts_of_type
 from agent.core.provisioning.limits import AllowedLaunch, LimitTracker
@@ -62,7 +64,7 @@ def _launchable_offerings(tracker: LimitTracker, offerings: OfferingIndex, node:
     if not allowed_by_reservations:
         return 0  # no rejection of the pool: the node's pods are packed again without the full reservation
     if allowed := allowed_by_reservations & ~tracker.placement_groups.blocked_mask(offerings):
-        return offerings.narrow_to_one_launch(allowed)
+        return narrow_to_one_launch(offerings, allowed)
 
     pool = _pool_of_cheapest(offerings, allowed_by_reservations)
     blocked = allowed_by_reservations & offerings.mask_of_pool(pool)
@@ -169,7 +171,7 @@ def _possible_fallbacks(tracker: LimitTracker, offerings: OfferingIndex, launch:
     mask = tracker.reservations.narrow_fallbacks(offerings, planned_bit, mask)
 
     # One request lists only so many types. If nothing is left, the launch keeps the offerings that it has.
-    _, listable_mask = offerings.cheapest_types(offerings.narrow_to_one_launch(mask) if mask else launch.mask)
+    _, listable_mask = cheapest_types(offerings, narrow_to_one_launch(offerings, mask) if mask else launch.mask)
     return listable_mask
 
 
@@ -180,7 +182,7 @@ def _add_offerings(
     limits = tracker.pools[launch.pool].limits
 
     # Try all offerings at once, which succeeds unless a limit is near.
-    instance_types, _ = offerings.cheapest_types(mask)
+    instance_types, _ = cheapest_types(offerings, mask)
     largest_amounts = {name: max(amount_of_type(each, name) for each in instance_types) for name in limits}
     highest_price = _highest_price(offerings, mask)
     if tracker.try_add_offerings(launch, mask, largest_amounts, highest_price, may_grow=may_grow):

@@ -7,7 +7,8 @@ hour.
 from collections.abc import Mapping
 from typing import Final
 
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, iter_bits, lowest_bit
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, iter_bits, lowest_bit
 from agent.core.provisioning.limit_usage import amount_of_type, possible_prices
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.model.ec2 import InstanceType

@@ -13,10 +13,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import (
-    OfferingIndex,
-    OfferingMask,
-)
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
 from agent.core.provisioning.limits import AllowedLaunch, LimitTracker
 from agent.core.provisioning.pod_assignment.placer import PodPlacer, PodsForNewNodes
 from agent.core.provisioning.topology_domains.finder import DomainFinder

@@ -38,7 +38,8 @@ from agent.aws.launch_templates import (
 )
 from agent.aws.nodeclass_resolution import ResolvedClass
 from agent.aws.price_table import bundled_price_table
-from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, OfferingIndexInput
+from agent.core.provisioning.bin_packing.index_cache import OfferingIndexInput, cached_indexes
+from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES
 from agent.core.scheduling.offerings import LaunchCandidates, best_subnets, build_overrides
 from agent.join.errors import UserDataRenderError
 from agent.join.userdata import render_options, render_user_data
@@ -137,7 +138,7 @@ def _pool_candidates(
     market = bundled_price_table(context.settings.region).market(catalog.zones)
     class_types = types_of_class(catalog.types, market, class_model)
     # The index has one entry for each pool. The empty tuple says that no DaemonSet needs capacity.
-    [pool_offerings] = OfferingIndex.of(OfferingIndexInput((pool,), (class_types,), BASE_RESOURCES, ()))
+    [pool_offerings] = cached_indexes(OfferingIndexInput((pool,), (class_types,), BASE_RESOURCES, ()))
     allowed_names = {offering.type.name for offering in pool_offerings.by_price}
     allowed_types = [instance_type for instance_type in class_types if instance_type.name in allowed_names]
     return build_overrides(pool.requirements, class_model, allowed_types, capacity_errors=(), now=context.clock())

@@ -13,13 +13,10 @@ from msgspec.structs import replace
 
 from agent.core.lifecycle.image_bakes import bake_recipes
 from agent.core.lifecycle.unexpected_daemonsets import expected_daemonsets
-from agent.core.provisioning.bin_packing.offering_index import (
-    BASE_RESOURCES,
-    OfferingIndex,
-    OfferingIndexInput,
-    OfferingMask,
-    lowest_bit,
-)
+from agent.core.provisioning.bin_packing.index_cache import OfferingIndexInput, cached_indexes
+from agent.core.provisioning.bin_packing.launch_offerings import narrow_to_one_launch
+from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, lowest_bit
 from agent.core.provisioning.bin_packing.pool_offerings import PoolOffering
 from agent.core.provisioning.launch_drafts.factory import LaunchFactory
 from agent.core.provisioning.launch_drafts.fleet_overrides import with_fleet_overrides
@@ -93,8 +90,8 @@ def _test_launch_per_pool(
         OfferingIndexInput((pool,), (inputs.instance_types[pool.node_class],), BASE_RESOURCES, daemons)
         for pool in pools
     )
-    # ``OfferingIndex.of`` caches the indexes between cycles. That matters, as a pool may be at its limit for weeks.
-    for pool, offerings in zip(pools, OfferingIndex.of(*index_inputs), strict=True):
+    # ``cached_indexes`` caches the indexes between cycles. That matters, as a pool may be at its limit for weeks.
+    for pool, offerings in zip(pools, cached_indexes(*index_inputs), strict=True):
         if unready_reason := why_unready(pool, inputs):
             yield unready_reason
         else:
@@ -158,7 +155,7 @@ def _build_launch(
     """Return the launch of the cheapest allowed offerings, or None if none of them would get the base image."""
     # Allow fallbacks, because EC2 may lack the cheapest offering for days, as is common for spot.
     lowest_price = offerings.by_price[lowest_bit(allowed)].price
-    mask = offerings.narrow_to_one_launch(allowed & offerings.mask_up_to_price(_MAX_PRICE_FACTOR * lowest_price))
+    mask = narrow_to_one_launch(offerings, allowed & offerings.mask_up_to_price(_MAX_PRICE_FACTOR * lowest_price))
     [launch] = with_fleet_overrides(cluster, [LaunchFactory(limits.inputs).build_launch(offerings, mask, launch_id=0)])
     candidates = tuple(override for override in launch.candidates if override.image_id == base_image.id)
     return replace(launch, candidates=candidates) if candidates else None

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from math import ceil
 
-from agent.core.provisioning.bin_packing.offering_index import OfferingMask
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
 from agent.core.provisioning.bin_packing.problem import PackingProblem
 from agent.core.scheduling.hostname_constraints import HostRule
 

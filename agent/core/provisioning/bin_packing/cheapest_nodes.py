@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from agent.core.provisioning.bin_packing.greedy_heuristic import pack_greedily
 from agent.core.provisioning.bin_packing.linear_program import solve_lp, value_of
-from agent.core.provisioning.bin_packing.offering_index import ALL_OFFERINGS, union
+from agent.core.provisioning.bin_packing.offering_masks import ALL_OFFERINGS, union
 from agent.core.provisioning.bin_packing.problem import NewNode, NodeBeingFilled, PackingProblem, pack_on_one_node
 from agent.core.scheduling.hostname_constraints import NO_HOST_RULE
 

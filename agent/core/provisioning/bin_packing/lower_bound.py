@@ -21,13 +21,8 @@ from typing import Final
 
 from agent.core.provisioning.bin_packing.cheapest_nodes import solve_exactly
 from agent.core.provisioning.bin_packing.linear_program import solve_lp, value_of
-from agent.core.provisioning.bin_packing.offering_index import (
-    OfferingIndex,
-    OfferingMask,
-    ResourceVector,
-    sum_vectors,
-    union,
-)
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, ResourceVector, sum_vectors
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, union
 from agent.core.provisioning.bin_packing.problem import PackingProblem, PodDemand
 
 _INSTEAD_OF_ZERO_VALUE: Final = 1.0

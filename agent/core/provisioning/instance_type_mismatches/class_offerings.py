@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import ALL_OFFERINGS, OfferingIndex, OfferingMask
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import ALL_OFFERINGS, OfferingMask
 from agent.core.provisioning.instance_type_mismatches.constraints import pool_constraints, template_of, with_free_amount
 from agent.core.provisioning.node_templates import build_node_template
 from agent.core.scheduling.requirements import Requirements, ValueSet

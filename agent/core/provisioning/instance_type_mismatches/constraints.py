@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from agent.core.memory_usage.effective_requests import describe_effective_request
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
 from agent.core.provisioning.bin_packing.pool_offerings import OFFERING_LABELS
 from agent.core.provisioning.instance_type_mismatches.wording import (
     describe_request,

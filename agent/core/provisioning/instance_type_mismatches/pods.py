@@ -10,7 +10,8 @@ If two constraints leave no type only in combination, the advice names both.
 An *offering* is an instance type in one zone with one capacity type. A *mask* is a set of them, as the bits of an int.
 """
 
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, union
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, union
 from agent.core.provisioning.instance_type_mismatches.constraints import (
     Narrowing,
     find_conflict,

@@ -6,7 +6,8 @@ An *offering* is an instance type in one zone with one capacity type. A *mask* i
 
 from typing import Final
 
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, lowest_bit
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, lowest_bit
 from agent.core.provisioning.instance_type_mismatches.class_offerings import ClassOfferings
 from agent.core.provisioning.instance_type_mismatches.constraints import Constraint
 from agent.core.provisioning.instance_type_mismatches.wording import (

@@ -12,7 +12,9 @@ from typing import Final
 import msgspec
 
 from agent.core.lifecycle.kubelet_upgrades import requested_version_of
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, lowest_bit
+from agent.core.provisioning.bin_packing.launch_offerings import cheapest_types
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, lowest_bit
 from agent.core.provisioning.launch_drafts.edits import encode_pod_keys
 from agent.core.provisioning.launch_drafts.requirements_and_labels import (
     claim_labels,
@@ -77,7 +79,7 @@ class LaunchFactory:
             required: Their requirements on the node's labels.
         """
         planned = offerings.by_price[lowest_bit(mask)]
-        instance_types, _ = offerings.cheapest_types(mask)
+        instance_types, _ = cheapest_types(offerings, mask)
         shared_draft = self._shared_draft(offerings, mask, required or Requirements())
 
         # A DaemonSet counts if it runs on any of the offerings.
@@ -136,7 +138,7 @@ class LaunchFactory:
 
         template = offerings.templates[offerings.by_price[lowest_bit(mask)].template_index]
         pool = template.pool
-        instance_types, _ = offerings.cheapest_types(mask)
+        instance_types, _ = cheapest_types(offerings, mask)
         type_names = tuple([instance_type.name for instance_type in instance_types])
 
         requirements = narrow_to_offerings(template.requirements & pod_requirements, offerings, mask)

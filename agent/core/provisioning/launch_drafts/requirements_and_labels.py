@@ -9,7 +9,9 @@ from typing import Final
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, lowest_bit
+from agent.core.provisioning.bin_packing.launch_offerings import cheapest_types
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, lowest_bit
 from agent.core.provisioning.node_templates import LABELS_SET_AFTER_JOIN, NodeTemplate
 from agent.core.scheduling.requirements import Requirements, ValueSet
 from agent.model import names
@@ -28,7 +30,7 @@ def narrow_to_offerings(requirements: Requirements, offerings: OfferingIndex, ma
     """
     values_by_key = dict(requirements.without(LABELS_SET_AFTER_JOIN).by_key)
     planned = offerings.by_price[lowest_bit(mask)].offering
-    instance_types, _ = offerings.cheapest_types(mask)
+    instance_types, _ = cheapest_types(offerings, mask)
 
     listed_values: dict[str, frozenset[str]] = {
         names.INSTANCE_TYPE: frozenset(instance_type.name for instance_type in instance_types),

@@ -16,7 +16,8 @@ from typing import NamedTuple
 import msgspec
 
 from agent.core.provisioning.bin_packing.cheapest_nodes import solve_exactly, solve_heuristically
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, ResourceVector
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, ResourceVector
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
 from agent.core.provisioning.bin_packing.problem import NewNode, PackingProblem, PodDemand
 from agent.core.provisioning.pod_assignment.placer import PodsForNewNodes
 from agent.core.provisioning.scheduling_run import SchedulingRun

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import lowest_bit
+from agent.core.provisioning.bin_packing.offering_masks import lowest_bit
 from agent.core.provisioning.fair_shares import order_pods_fairly
 from agent.core.provisioning.pod_assignment.placer import PodsForNewNodes
 from agent.core.provisioning.scheduler_steps.packing import Packing, pack

@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import Collection
 
 from agent.core.provisioning.bin_packing.lower_bound import price_lower_bound
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, union
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, union
 from agent.core.provisioning.bin_packing.problem import PodDemand
 from agent.core.provisioning.scheduling_run import SchedulingRun
 from agent.core.provisioning.topology_domains.finder import DomainFinder

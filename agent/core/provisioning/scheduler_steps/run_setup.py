@@ -6,11 +6,8 @@ An *offering* is an instance type in one zone with one capacity type, from one N
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from agent.core.provisioning.bin_packing.offering_index import (
-    BASE_RESOURCES,
-    OfferingIndex,
-    OfferingIndexInput,
-)
+from agent.core.provisioning.bin_packing.index_cache import OfferingIndexInput, cached_indexes
+from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES
 from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.node_templates import group_pools_by_weight, why_unusable
 from agent.core.provisioning.pod_assignment.placer import PodPlacer
@@ -37,7 +34,7 @@ def start_scheduling(
     running_pods = _running_pods(inputs)
     nodes = existing_nodes(inputs, _by_node_name(running_pods), daemons)
     matched = match_pods(inputs, nodes, pods_to_place=pods, running_pods=running_pods, daemons=daemons)
-    offering_indexes = OfferingIndex.of(*_index_inputs(inputs, daemons, matched.groups))
+    offering_indexes = cached_indexes(*_index_inputs(inputs, daemons, matched.groups))
 
     # Count the running pods: on their nodes for rules by host name, and in the topology for all other rules.
     for running in matched.running_pods:

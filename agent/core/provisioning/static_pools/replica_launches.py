@@ -8,7 +8,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, OfferingMask
+from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
 from agent.core.provisioning.instance_type_mismatches.empty_pools import explain_no_types
 from agent.core.provisioning.launch_drafts.factory import LaunchFactory
 from agent.core.provisioning.launch_drafts.requirements_and_labels import to_spec_requirements

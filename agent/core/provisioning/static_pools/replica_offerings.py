@@ -12,7 +12,8 @@ An *offering* is an instance type in one zone with one capacity type. A set of o
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, OfferingMask, union
+from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, union
 from agent.core.provisioning.bin_packing.problem import NewNode
 from agent.core.provisioning.limit_admission import add_fallbacks, admit_nodes
 from agent.core.provisioning.limits import AllowedLaunch, LimitTracker

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from itertools import product
 from typing import Final, NamedTuple
 
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
 from agent.core.scheduling.requirements import ABSENT, Requirements, exactly
 from agent.core.scheduling.topology.rules import NodeDomains
 from agent.model.resources import Resources

@@ -8,7 +8,8 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import ALL_OFFERINGS, OfferingIndex, OfferingMask
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import ALL_OFFERINGS, OfferingMask
 from agent.core.scheduling.hostname_constraints import EMPTY_HOST, NO_HOST_RULE, HostRule
 from agent.model.kubernetes import Taint
 

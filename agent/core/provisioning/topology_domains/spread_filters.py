@@ -12,7 +12,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, union
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import union
 from agent.core.provisioning.topology_domains.finder import DomainOfferings
 from agent.core.provisioning.topology_domains.offering_filters import mask_of_tolerated_pools
 from agent.core.scheduling.requirements import Requirements

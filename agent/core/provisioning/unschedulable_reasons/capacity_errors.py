@@ -6,7 +6,8 @@ int, in which lower bits are cheaper.
 
 from collections.abc import Sequence
 
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask, lowest_bit
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, lowest_bit
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.model.ec2 import CapacityError
 from agent.model.names import PoolName

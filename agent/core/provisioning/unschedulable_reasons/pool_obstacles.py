@@ -14,7 +14,8 @@ An *offering* is an instance type in one zone with one capacity type. A set of o
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, OfferingMask
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
 from agent.core.provisioning.instance_type_mismatches.pods import suitable_offerings, why_incompatible
 from agent.core.provisioning.limit_admission import find_unmet_min_values
 from agent.core.provisioning.limits import LimitTracker
