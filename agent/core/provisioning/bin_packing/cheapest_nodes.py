@@ -17,8 +17,9 @@ from typing import Final, NamedTuple
 
 from agent.core.provisioning.bin_packing.greedy_heuristic import pack_greedily
 from agent.core.provisioning.bin_packing.linear_program import solve_lp, value_of
+from agent.core.provisioning.bin_packing.node_being_filled import NodeBeingFilled, pack_on_one_node
 from agent.core.provisioning.bin_packing.offering_masks import ALL_OFFERINGS, union
-from agent.core.provisioning.bin_packing.problem import NewNode, NodeBeingFilled, PackingProblem, pack_on_one_node
+from agent.core.provisioning.bin_packing.problem import NewNode, PackingProblem
 from agent.core.scheduling.hostname_constraints import NO_HOST_RULE
 
 _SMALL_PROBLEM_UNITS: Final = 100
@@ -85,7 +86,7 @@ def _run_heuristics(problem: PackingProblem) -> list[list[NewNode]]:
     if not is_large or _is_far_above_lower_bound(problem, quick_result):
         first_pod_choices = _FIRST_PODS_IF_SMALL if is_small else 1
         results.append(pack_greedily(problem, thorough=True, first_pod_choices=first_pod_choices))
-    if is_small or problem.min_values:  # ``min_values`` is not empty if a NodePool has minValues
+    if is_small or problem.min_values:
         results.append(_first_fit(problem))
     if is_small:
         for ceiling in _single_unit_prices(problem)[:_MAX_PRICE_CEILINGS]:

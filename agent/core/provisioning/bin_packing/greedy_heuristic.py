@@ -34,9 +34,10 @@ import msgspec
 
 from agent.core.provisioning.bin_packing.batches import form_batches, reserved_for_later_batches
 from agent.core.provisioning.bin_packing.linear_program import solve_lp, value_of
+from agent.core.provisioning.bin_packing.node_being_filled import NodeBeingFilled
 from agent.core.provisioning.bin_packing.offering_index import ResourceVector, sum_vectors
 from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
-from agent.core.provisioning.bin_packing.problem import NewNode, NodeBeingFilled, PackingProblem
+from agent.core.provisioning.bin_packing.problem import NewNode, PackingProblem
 from agent.core.provisioning.bin_packing.trial_types import (
     BestValueTypes,
     EqualShareTypes,

@@ -13,8 +13,8 @@ from operator import le
 from typing import Final, NamedTuple, override
 
 from agent.core.provisioning.bin_packing.linear_program import value_of
+from agent.core.provisioning.bin_packing.node_being_filled import NodeBeingFilled
 from agent.core.provisioning.bin_packing.offering_index import ResourceVector
-from agent.core.provisioning.bin_packing.problem import NodeBeingFilled
 
 # These constants trade the price of the result against speed. No value makes a result invalid.
 _PRICE_TOLERANCE: Final = 0.03

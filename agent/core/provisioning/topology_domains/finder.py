@@ -18,9 +18,9 @@ from typing import cast
 
 import msgspec
 
+from agent.core.provisioning.bin_packing.min_values import meets_min_values
 from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
 from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
-from agent.core.provisioning.bin_packing.problem import meets_min_values
 from agent.core.provisioning.topology_domains.domain_parts import DomainPart, split_by_domain
 from agent.core.provisioning.topology_domains.offering_filters import (
     mask_of_tolerated_pools,
