@@ -11,7 +11,7 @@ Read the modules in this order:
 * ``problem`` defines the input and the output, and ``node_being_filled`` adds pods to one node, within ``min_values``.
 * ``cheapest_nodes`` is the entry point. It solves small problems exactly, and compares heuristics for large ones.
 * ``greedy_heuristic`` is the main heuristic. It packs the pods in the order that ``batches`` gives, and tries
-  the instance types that ``trial_types`` chooses.
+  the instance types that ``trial_types`` chooses. ``even_filling`` fills each node, and ``strategies`` values it.
 * ``linear_program`` computes a price for each resource, which guides that heuristic.
 * ``lower_bound`` uses such prices to prove how far a result can be from the optimum.
 """

@@ -15,6 +15,8 @@ from typing import Final, NamedTuple, override
 from agent.core.provisioning.bin_packing.linear_program import value_of
 from agent.core.provisioning.bin_packing.node_being_filled import NodeBeingFilled
 from agent.core.provisioning.bin_packing.offering_index import ResourceVector
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
+from agent.core.provisioning.bin_packing.problem import PackingProblem
 
 # These constants trade the price of the result against speed. No value makes a result invalid.
 _PRICE_TOLERANCE: Final = 0.03
@@ -34,6 +36,19 @@ class NodeType(NamedTuple):
 
     def can_hold(self, requests: Iterable[float]) -> bool:
         return all(map(le, requests, self.capacity))
+
+
+def usable_types(
+    problem: PackingProblem, mask: OfferingMask, total_requests: ResourceVector, min_price: int
+) -> list[NodeType]:
+    """Return the offerings in ``mask`` that no cheaper one dominates, and that cost ``min_price`` if any does."""
+    offerings = problem.offerings
+    node_types = [
+        NodeType(bit, offerings.by_price[bit].price, problem.usable_capacity(bit))
+        for bit in offerings.non_dominated(mask, total_requests)
+    ]
+    expensive_enough = [node_type for node_type in node_types if node_type.price >= min_price]
+    return expensive_enough or node_types
 
 
 class TrialTypes(ABC):
@@ -77,7 +92,7 @@ class WinningTypes(TrialTypes):
     def choose(
         self, all_types: list[NodeType], total_requests: ResourceVector, unit_prices: tuple[float, ...]
     ) -> list[NodeType]:
-        if not self._types:
+        if not self._types:  # on the first call, and again whenever no winner remains
             self._types = [node_type for _, node_type in _by_price_per_value(all_types, unit_prices)]
         winners = _without_oversized(self._types, total_requests, unit_prices)
         return winners + cheapest_holding(total_requests, all_types)

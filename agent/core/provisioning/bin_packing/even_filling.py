@@ -1,0 +1,172 @@
+"""Fills one trial node for ``greedy_heuristic``, so that its resources are used evenly.
+
+Filling repeatedly finds the resource that lags behind, and adds the largest pod that mainly needs that resource. For
+example, a node whose CPU is 60% used and whose memory is 20% used gets a memory-heavy pod next. A resource's *progress*
+runs from 0 to 1 as its use on the node reaches a target.
+
+A *demand* is a set of identical pods, referred to by its index in ``PackingProblem.demands``. A *unit* is one of its
+pods, or several that must share a node. A *dimension* is the index of a resource. A *host rule* restricts the pods that
+share a node; its ``affinity_selectors`` are selectors that some pod there must match.
+"""
+
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from operator import le, mul
+from typing import Final
+
+import msgspec
+
+from agent.core.provisioning.bin_packing.node_being_filled import NodeBeingFilled
+from agent.core.provisioning.bin_packing.offering_index import ResourceVector
+from agent.core.provisioning.bin_packing.problem import PackingProblem
+from agent.core.provisioning.bin_packing.trial_types import (
+    NodeType,
+)
+
+# These constants trade the price of the result against speed. No value makes a result invalid.
+_BLOCK_SIZE: Final = 24
+"""The number of demands in a block of a ``_DemandQueue``."""
+_MAX_LEAD: Final = 0.1
+"""How far one resource's use may get ahead of the others in one step, as a fraction of its unused part."""
+
+
+class _DemandQueue(msgspec.Struct):
+    """The demands that mainly need one resource, sorted for finding the largest that fits on a node."""
+
+    demand_indexes: list[int]
+    """Sorted by their request for the resource, largest first."""
+    negated_requests: list[int]
+    """Those requests, negated so that they ascend, as ``bisect`` requires."""
+    block_minimums: list[ResourceVector]
+    """For each block of demands, the smallest request in each dimension. If that does not fit, none of them does."""
+
+    @classmethod
+    def build(cls, problem: PackingProblem, demand_indexes: Iterable[int], dimension: int) -> _DemandQueue:
+        demands = problem.demands
+        largest_first = sorted(demand_indexes, key=lambda index: -demands[index].requests[dimension])
+        requests = [demands[index].requests for index in largest_first]
+        block_minimums = []
+        for start in range(0, len(requests), _BLOCK_SIZE):
+            requests_by_dimension = zip(*requests[start : start + _BLOCK_SIZE], strict=True)
+            block_minimums.append(tuple(map(min, requests_by_dimension)))
+        return cls(largest_first, [-amounts[dimension] for amounts in requests], block_minimums)
+
+
+def build_queues(problem: PackingProblem, demand_indexes: Iterable[int], scale: Sequence[float]) -> list[_DemandQueue]:
+    """Put each demand in the queue of the resource that it needs most. ``scale`` makes the resources comparable."""
+    demands_by_dimension: list[list[int]] = [[] for _ in scale]
+    for index in demand_indexes:
+        shares = list(map(mul, problem.demands[index].requests, scale))
+        demands_by_dimension[shares.index(max(shares))].append(index)
+    return [_DemandQueue.build(problem, indexes, dimension) for dimension, indexes in enumerate(demands_by_dimension)]
+
+
+class NodeFiller(msgspec.Struct, frozen=True):
+    """Fills trial nodes. It changes none of its fields, so every trial can choose from the same pods."""
+
+    problem: PackingProblem
+    remaining_units: Sequence[int]
+    """For each demand, the units that have no node yet. The caller lowers them when it keeps a node."""
+    queues: list[_DemandQueue]
+    """One for each dimension."""
+    capped_gap_fillers: list[int]
+    """Demands of which only a few pods may share a node, as with anti-affinity, so that each node should take one."""
+
+    def fill(self, node_type: NodeType, first_demand: int, target_shares: Sequence[float]) -> NodeBeingFilled | None:
+        """Return a filled node, or None if it cannot take a unit of ``first_demand``.
+
+        ``target_shares`` holds the target of each resource, as a fraction of the node's capacity.
+        """
+        node = NodeBeingFilled(self.problem, node_type.offering_bit, node_type.capacity)
+        if not self._add_first_unit(node, first_demand, frozenset()):
+            return None
+        self._add_capped_gap_filler(node)
+        targets = map(mul, target_shares, node_type.capacity)
+        self._fill_evenly(node, progress_per_amount=[1.0 / target if target else 0.0 for target in targets])
+        return node
+
+    def _fill_evenly(self, node: NodeBeingFilled, progress_per_amount: Sequence[float]) -> None:
+        queue_positions = [0] * len(self.queues)
+        open_dimensions = [dimension for dimension, queue in enumerate(self.queues) if queue.demand_indexes]
+        while open_dimensions:
+            progress = list(map(mul, node.used, progress_per_amount))
+            lagging = min(open_dimensions, key=progress.__getitem__)
+            position = self._next_fitting_position(node, lagging, queue_positions[lagging])
+            if position is None:
+                open_dimensions.remove(lagging)
+                continue
+            index = self.queues[lagging].demand_indexes[position]
+
+            next_progress = min([progress[other] for other in open_dimensions if other != lagging], default=1.0)
+            progress_per_unit = self.problem.demands[index].requests[lagging] * progress_per_amount[lagging]
+            wanted_units = _units_to_overtake(progress[lagging], next_progress, progress_per_unit)
+            added_units = node.add(index, min(wanted_units, self._available_units(node, index)))
+
+            # A demand that was accepted is tried again. One that was rejected, as for its labels, is skipped.
+            queue_positions[lagging] = position if added_units else position + 1
+
+    def _available_units(self, node: NodeBeingFilled, demand_index: int) -> int:
+        return self.remaining_units[demand_index] - node.units_by_demand.get(demand_index, 0)
+
+    def _add_capped_gap_filler(self, node: NodeBeingFilled) -> None:
+        """Add one unit of ``capped_gap_fillers`` to the node before other pods fill it, if one fits.
+
+        Each such unit that is left behind needs a further node later.
+        """
+        for index in self.capped_gap_fillers:
+            if self._available_units(node, index) > 0 and all(map(le, self.problem.demands[index].requests, node.free)):
+                node.add(index, 1)  # if a constraint rejects it, the node goes without one
+                return
+
+    def _add_first_unit(self, node: NodeBeingFilled, demand_index: int, in_progress: frozenset[int]) -> bool:
+        """Add one unit of the demand, after the pods that its affinity requires. Return whether that succeeded.
+
+        ``in_progress`` holds the demands that outer calls are adding. It prevents endless recursion on mutual affinity.
+        """
+        for selector in self.problem.demands[demand_index].host_rule.affinity_selectors:
+            if node.host_state.counts.get(selector):
+                continue
+            if not self._add_unit_matching(node, selector, in_progress | {demand_index}):
+                return False
+        return node.add(demand_index, 1) > 0
+
+    def _add_unit_matching(self, node: NodeBeingFilled, selector: int, in_progress: frozenset[int]) -> bool:
+        """Add one unit of any demand that matches the selector. Return whether that succeeded."""
+        for index, demand in enumerate(self.problem.demands):
+            if selector not in demand.host_rule.matching_selectors or index in in_progress:
+                continue
+            if self._available_units(node, index) > 0 and self._add_first_unit(node, index, in_progress):
+                return True
+        return False
+
+    def _next_fitting_position(self, node: NodeBeingFilled, dimension: int, start: int) -> int | None:
+        """Return the first position from ``start`` in the dimension's queue whose demand may fit the node, or None."""
+        queue = self.queues[dimension]
+        demands = self.problem.demands
+        free = node.free
+
+        # Skip the demands that are too large in this dimension, and then whole blocks that are too large in another.
+        start = bisect_left(queue.negated_requests, -free[dimension], start)
+        while start < len(queue.demand_indexes):
+            block = start // _BLOCK_SIZE
+            block_end = (block + 1) * _BLOCK_SIZE
+            if all(map(le, queue.block_minimums[block], free)):
+                for position, index in enumerate(queue.demand_indexes[start:block_end], start):
+                    demand = demands[index]
+                    # ``_available_units``, written inline because this is the hottest loop.
+                    is_available = self.remaining_units[index] > node.units_by_demand.get(index, 0)
+                    if not is_available or id(demand.host_rule) in node.rejected_rule_ids:
+                        continue
+                    if all(map(le, demand.requests, free)):
+                        return position
+            start = block_end
+        return None
+
+
+def _units_to_overtake(progress: float, next_progress: float, progress_per_unit: float) -> int:
+    """Return how many units take a lagging resource a little past the next one.
+
+    At a progress of 0.2 against 0.6, the gap is 0.4 + 0.1 * 0.8 = 0.48. If a unit adds 0.1, five are needed.
+    """
+    gap = next_progress - progress + _MAX_LEAD * max(0.0, 1.0 - progress)
+    return 1 + max(0, int(gap / (progress_per_unit or 1.0)))
