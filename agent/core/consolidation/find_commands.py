@@ -35,7 +35,7 @@ from agent.core.consolidation.underutilized_nodes import NodeSetSearch
 from agent.core.disruption_blockers.budget_tracker import BudgetTracker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.provisioning.scheduler_steps.run_setup import start_scheduling
-from agent.core.scheduling.existing_nodes import ExistingNode
+from agent.core.scheduling.existing_nodes.node import ExistingNode
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.state.cluster import ClusterState
 from agent.core.verification.pod_moves import check_replacements_cheaper

@@ -16,7 +16,7 @@ import msgspec
 from agent.core.provisioning.pod_assignment.domain_choice import place_group
 from agent.core.provisioning.pod_assignment.placer import PodPlacer
 from agent.core.provisioning.topology_domains.finder import DomainFinder
-from agent.core.scheduling.existing_nodes import ExistingNode
+from agent.core.scheduling.existing_nodes.node import ExistingNode
 from agent.core.scheduling.hostname_constraints import EMPTY_HOST, HostState
 from agent.core.scheduling.topology.tables import TableEntry, add_to_counts
 from agent.model.names import PodKey

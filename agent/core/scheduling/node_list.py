@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from agent.core.scheduling.existing_nodes import ExistingNode
+from agent.core.scheduling.existing_nodes.node import ExistingNode
 from agent.model.resources import Resources
 
 _NODES_PER_BLOCK: Final = 32

@@ -18,7 +18,7 @@ from agent.core.provisioning.pod_assignment.placer import Attempt, PodPlacer, Po
 from agent.core.provisioning.topology_domains.finder import DomainFinder, DomainOfferings
 from agent.core.provisioning.topology_domains.spread_filters import FutureNodes
 from agent.core.scheduling.equivalent_pods import PodGroup
-from agent.core.scheduling.existing_nodes import ExistingNode
+from agent.core.scheduling.existing_nodes.node import ExistingNode
 from agent.core.scheduling.hostname_constraints import EMPTY_HOST, NO_HOST_RULE, HostRule
 from agent.core.scheduling.node_list import NodeList
 from agent.core.scheduling.topology.rules import NodeDomains, TopologyRules

@@ -14,7 +14,7 @@ import msgspec
 
 from agent.core.provisioning.topology_domains.finder import DomainOfferings
 from agent.core.scheduling.equivalent_pods import PodGroup, PodRules
-from agent.core.scheduling.existing_nodes import ExistingNode
+from agent.core.scheduling.existing_nodes.node import ExistingNode
 from agent.core.scheduling.hostname_constraints import HostRule
 from agent.core.scheduling.node_list import NodeList
 from agent.core.scheduling.topology.rules import NodeDomains, TopologyRules

@@ -18,7 +18,7 @@ from agent.core.provisioning.pod_assignment.candidate_domains import (
     candidate_domains,
     without_affinity,
 )
-from agent.core.scheduling.existing_nodes import ExistingNode
+from agent.core.scheduling.existing_nodes.node import ExistingNode
 from agent.core.scheduling.hostname_constraints import EMPTY_HOST, NO_HOST_RULE, HostRule
 from agent.core.scheduling.topology.rules import NodeDomains, TopologyRules
 from agent.core.scheduling.topology.tables import TableEntry, add_to_counts

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from agent.core.provisioning.pod_assignment.placer import PodPlacer
 from agent.core.scheduling.equivalent_pods import PodGroup
-from agent.core.scheduling.existing_nodes import ExistingNode
+from agent.core.scheduling.existing_nodes.node import ExistingNode, NodeStage
 from agent.core.scheduling.hostname_constraints import NO_HOST_RULE
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.model.kubernetes import Pod
@@ -64,7 +64,7 @@ def _place_on_promised_nodes(placer: PodPlacer, nominations: Mapping[PodKey, str
     """
     group_by_pod = _group_by_waiting_pod(placer)
     for node in placer.nodes:
-        is_set_aside = not node.initialized or node.is_booked
+        is_set_aside = node.stage is not NodeStage.INITIALIZED or node.is_booked
         for key in node.intended_pods:
             is_waiting = key in group_by_pod and key not in placer.placed
             if not is_waiting or not (is_set_aside or nominations.get(key) == node.name):

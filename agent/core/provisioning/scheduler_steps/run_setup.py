@@ -17,7 +17,8 @@ from agent.core.provisioning.scheduling_run import SchedulingRun
 from agent.core.provisioning.topology_domains.spread_filters import FutureNodes
 from agent.core.scheduling.daemonsets import build_daemonset_pods
 from agent.core.scheduling.equivalent_pods import PodGroup
-from agent.core.scheduling.existing_nodes import ExistingNode, existing_nodes
+from agent.core.scheduling.existing_nodes.from_cluster import existing_nodes
+from agent.core.scheduling.existing_nodes.node import ExistingNode
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.topology.tables import Topology
 from agent.model.kubernetes import Pod

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from agent.core.scheduling.equivalent_pods import PodGroup, group_equivalent_pods
-from agent.core.scheduling.existing_nodes import ExistingNode
+from agent.core.scheduling.existing_nodes.node import ExistingNode
 from agent.core.scheduling.hostname_constraints import HostRule
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.preference_relaxation import PreferenceLevels

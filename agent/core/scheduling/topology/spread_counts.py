@@ -2,7 +2,7 @@
 
 import msgspec
 
-from agent.core.scheduling.existing_nodes import ExistingNode
+from agent.core.scheduling.existing_nodes.node import ExistingNode
 from agent.core.scheduling.node_affinity import node_affinity, without_redundant_alternatives
 from agent.core.scheduling.preference_relaxation import SpreadConstraint
 from agent.core.scheduling.requirements import Requirements, normalize_label_key

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 import msgspec
 
 from agent.core.scheduling.equivalent_pods import PodRules
-from agent.core.scheduling.existing_nodes import ExistingNode
+from agent.core.scheduling.existing_nodes.node import ExistingNode
 from agent.core.scheduling.preference_relaxation import SpreadConstraint
 from agent.core.scheduling.selectors import SelectorRegistry
 from agent.core.scheduling.topology.spread_counts import DomainCounts, NodeFilter, SpreadCounts, node_filter_of
