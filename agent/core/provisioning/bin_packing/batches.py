@@ -65,13 +65,13 @@ def reserved_for_later_batches(
         if not capped:
             continue
         competing_units = sum(units_per_batch[earlier] for earlier in range(later) if masks[earlier] & masks[later])
-        # Many demands have a single unit, so each one's rounding error is carried over to the next. With a share of a
-        # third, the first of three such demands is usable, which leaves ``share`` at -2/3, and the others are reserved.
-        share = 0.0
+        # Many demands have a single unit, so what one gains by rounding up is taken from the next. With a share of a
+        # third, the first of three such demands is usable, which is 2/3 too much, and the others are reserved.
+        excess = 0.0
         for index in capped:
-            share += remaining_units[index] * units_per_batch[0] / competing_units
-            usable = min(remaining_units[index], ceil(share))
-            share -= usable
+            entitled = remaining_units[index] * units_per_batch[0] / competing_units - excess
+            usable = min(remaining_units[index], ceil(entitled))
+            excess = usable - entitled
             reserved[index] = remaining_units[index] - usable
     return reserved
 

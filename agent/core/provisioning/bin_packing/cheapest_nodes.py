@@ -62,9 +62,9 @@ def solve_heuristically(problem: PackingProblem) -> list[NewNode]:
     price_per_allowed_node = min(map(problem.total_price, results)) // max(problem.max_nodes, 1)
     is_any_node_allowed = problem.max_nodes > 0  # if not, larger nodes cannot help
     for factor in (1, 2, 4):
-        fewest_nodes = min(map(len, results))
-        if is_any_node_allowed and fewest_nodes > problem.max_nodes:
-            results.append(pack_greedily(problem, min_node_price=price_per_allowed_node * factor))
+        if not is_any_node_allowed or min(map(len, results)) <= problem.max_nodes:
+            break
+        results.append(pack_greedily(problem, min_node_price=price_per_allowed_node * factor))
 
     # The number of pods is compared again, because the results that were just added may have fewer.
     def rank(nodes: list[NewNode]) -> tuple[int, int, int, int]:

@@ -24,7 +24,7 @@ def narrow_to_one_launch(offerings: OfferingIndex, mask: OfferingMask) -> Offeri
     # One request has one launch template, and so one node template and one tenancy.
     cheapest = offerings.by_price[lowest_bit(mask)]
     mask &= offerings.mask_of_template(cheapest.template_index)
-    if cheapest.offering.requirements:
+    if cheapest.offering.requirements:  # a type with a choice of tenancy has it in the requirements of each offering
         dedicated = offerings.mask_matching(Requirements({names.TENANCY: exactly(DEDICATED)}))
         mask &= dedicated if cheapest.offering.tenancy == DEDICATED else ~dedicated
     if not offerings.capacity_varies_by_location:
