@@ -5,7 +5,8 @@ nodes are not handled here. Prices are in nano-dollars per hour throughout.
 
 * ``underutilized_nodes``: the strategy, that is, which sets of nodes to try and in what order. Start here.
 * ``node_rankings``: ranks the nodes for that strategy. ``single_node_verdicts`` judges them one by one.
-* ``find_commands``: runs that strategy with the real scheduler.
+* ``find_commands``: runs that strategy with the real scheduler. ``search_space`` has its candidates and estimates.
+* ``phase_out``: chooses the nodes that should be removed once their pods have finished.
 * ``why_unconsolidated``: explains why the other nodes are not consolidated.
 * ``replacement_planner``: finds the replacement for one set of nodes. ``objections`` describes how that can fail.
 * ``validation``: checks a result again, because the cluster changes while the search runs.

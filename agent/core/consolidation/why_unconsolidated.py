@@ -7,8 +7,9 @@ the message comes from the estimates that ruled them out. Prices and savings are
 from collections.abc import Iterator, Sequence
 from math import inf
 
-from agent.core.consolidation.find_commands import MAX_SINGLE_NODE_TRIES, ConsolidationSearch
+from agent.core.consolidation.find_commands import MAX_SINGLE_NODE_TRIES, ConsolidationSearch, NothingFound
 from agent.core.consolidation.savings import MIN_SAVING_FRACTION, ConsolidationCommand, hourly_saving
+from agent.core.consolidation.search_space import SearchSpace
 from agent.core.consolidation.single_node_verdicts import Verdict
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
@@ -16,18 +17,21 @@ from agent.model.names import ClaimName, PodKey
 from agent.model.reasons import pluralize
 
 
-def explain_unconsolidated(search: ConsolidationSearch) -> Iterator[tuple[Candidate, DisruptionBlocker]]:
-    """Yield each candidate with the reason why it is not consolidated. ``find_command`` must have returned None."""
-    forgone_command = search.command_without_restrictions()
-    message_by_claim = _explain_forgone_command(search, forgone_command) if forgone_command is not None else {}
-    for candidate in search.candidates:
-        message = message_by_claim.get(candidate.claim.name) or _explain_no_saving(search, candidate)
+def explain_unconsolidated(
+    search: ConsolidationSearch, result: NothingFound
+) -> Iterator[tuple[Candidate, DisruptionBlocker]]:
+    """Yield each candidate with the reason why it is not consolidated."""
+    space = result.space
+    forgone_command = search.command_without_restrictions() if space.restrictions else None
+    message_by_claim = _explain_forgone_command(space, forgone_command) if forgone_command is not None else {}
+    for candidate in space.candidates:
+        message = message_by_claim.get(candidate.claim.name) or _explain_no_saving(result, candidate)
         yield candidate, DisruptionBlocker(f"Node {candidate.node.name}", message, kind=BlockerKind.NO_SAVING)
 
 
-def _explain_forgone_command(search: ConsolidationSearch, command: ConsolidationCommand) -> dict[ClaimName, str]:
+def _explain_forgone_command(space: SearchSpace, command: ConsolidationCommand) -> dict[ClaimName, str]:
     """Return a message for each node that would be removed if replicas and scheduling preferences did not matter."""
-    if replica := _first_barred_replica(search, command.to_remove):
+    if replica := _first_barred_replica(space, command.to_remove):
         purpose = f"so that the replicas of pod {replica} stay on two nodes"
     else:
         purpose = "so that pods' scheduling preferences are still met"
@@ -38,31 +42,32 @@ def _explain_forgone_command(search: ConsolidationSearch, command: Consolidation
     return {node.claim.name: f"it costs {_per_hour(node.price)} and {kept}" for node in command.to_remove}
 
 
-def _explain_no_saving(search: ConsolidationSearch, candidate: Candidate) -> str:
+def _explain_no_saving(result: NothingFound, candidate: Candidate) -> str:
     """Return the message for any other node: its price, whether its pods fit elsewhere, and the objection."""
+    space = result.space
     price = _per_hour(candidate.price)
-    objection = search.objections.get(candidate.claim.name) or _why_not_tried(search, candidate)
-    if candidate.claim.name in search.drainable_claims:
+    objection = result.objections.get(candidate.claim.name) or _why_not_tried(space, candidate)
+    if candidate.claim.name in space.drainable_claims:
         return f"it costs {price}, its pods would fit on other nodes, but {objection}"
 
-    other_nodes = "the nodes that accept pods now" if search.inputs.excluded_nodes else "the other nodes"
-    replica = _first_barred_replica(search, [candidate])
+    other_nodes = "the nodes that accept pods now" if space.excluded_targets else "the other nodes"
+    replica = _first_barred_replica(space, [candidate])
     or_run_replicas = f" or run the other replicas of pod {replica}" if replica else ""
     return f"it costs {price}, {other_nodes} lack free capacity for its pods{or_run_replicas}, and {objection}"
 
 
-def _why_not_tried(search: ConsolidationSearch, candidate: Candidate) -> str:
+def _why_not_tried(space: SearchSpace, candidate: Candidate) -> str:
     """Return the search's verdict on the node in words, as a clause that follows a mention of "its pods"."""
-    if candidate.claim.name not in search.drainable_claims:
+    if candidate.claim.name not in space.drainable_claims:
         # Where the price of new nodes speaks for itself, it is reported instead of the saving.
-        lower_bound = search.estimates.price_lower_bound(candidate)
+        lower_bound = space.estimates.price_lower_bound(candidate)
         if lower_bound == inf:
             return "no new node could be launched for those pods at present"
         if candidate.price - lower_bound <= candidate.price * MIN_SAVING_FRACTION:
             cost = _per_hour(lower_bound)
             return f"the cheapest nodes for its pods would cost {cost}, so a replacement is not worthwhile"
 
-    verdict, saving = search.estimate_alone(candidate)
+    verdict, saving = space.estimate_alone(candidate)
     match verdict:
         case Verdict.LOWER_BOUND_TOO_HIGH:
             pods = pluralize(len(candidate.pods), "pod")
@@ -70,7 +75,7 @@ def _why_not_tried(search: ConsolidationSearch, candidate: Candidate) -> str:
         case Verdict.NO_CHEAPER_NODE:
             return "no cheaper nodes were found for them"
         case Verdict.SAVING_TOO_SMALL:
-            return search.savings.amount_objection([candidate], saving)
+            return space.savings.amount_objection([candidate], saving)
         case Verdict.PROMISING:
             return (
                 f"saving up to {_per_hour(saving)} was not tried, because Joinery tries only the "
@@ -78,9 +83,9 @@ def _why_not_tried(search: ConsolidationSearch, candidate: Candidate) -> str:
             )
 
 
-def _first_barred_replica(search: ConsolidationSearch, candidates: Sequence[Candidate]) -> PodKey | None:
+def _first_barred_replica(space: SearchSpace, candidates: Sequence[Candidate]) -> PodKey | None:
     """Return a pod on these nodes that the search keeps off the node of its other replicas, or None."""
-    return search.restrictions.first_barred_replica(candidates) if search.restrictions else None
+    return space.restrictions.first_barred_replica(candidates) if space.restrictions else None
 
 
 def _per_hour(nano_usd: float) -> str:

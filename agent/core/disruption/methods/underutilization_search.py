@@ -12,8 +12,10 @@ import msgspec
 
 from agent.core.consolidation.find_commands import ConsolidationSearch
 from agent.core.consolidation.objections import Objection, ObjectionCause
+from agent.core.consolidation.phase_out import nodes_to_phase_out
 from agent.core.consolidation.pods_without_requests import with_assumed_memory
 from agent.core.consolidation.savings import ConsolidationCommand, Replacement
+from agent.core.consolidation.search_space import SearchInput
 from agent.core.consolidation.validation import predict_validation_objection, revalidate_consolidation
 from agent.core.consolidation.why_unconsolidated import explain_unconsolidated
 from agent.core.disruption.consolidation_targets import nodes_expecting_pods
@@ -47,22 +49,25 @@ def run_search(
     if not candidates:
         return SearchOutcome(command=None)
     first_search = _create_search(plan, candidates, excluded_targets)
-    search = first_search
-    command = search.find_command()
+    first_result = first_search.find_command()
+    if isinstance(first_result, ConsolidationCommand):
+        return SearchOutcome(first_result)
+
+    rejected = first_result.rejected_claims
     for _ in range(_MAX_SEARCHES - 1):
         # A search assumes that its best nodes are removed. If validation rejects that, those nodes stay, and their
         # free capacity may allow the removal of others.
-        candidates = [c for c in candidates if c.claim.name not in search.rejected_claims]
-        if command is not None or not search.rejected_claims or not candidates:
+        candidates = [c for c in candidates if c.claim.name not in rejected]
+        if not rejected or not candidates:
             break
-        search = _create_search(plan, candidates, excluded_targets)
-        command = search.find_command()
+        result = _create_search(plan, candidates, excluded_targets).find_command()
+        if isinstance(result, ConsolidationCommand):
+            return SearchOutcome(result)
+        rejected = result.rejected_claims
 
-    if command is not None:
-        return SearchOutcome(command)
     unconsolidatable = tuple(
         _unconsolidatable_entry(plan.cluster, candidate, blocker)
-        for candidate, blocker in explain_unconsolidated(first_search)
+        for candidate, blocker in explain_unconsolidated(first_search, first_result)
     )
     return SearchOutcome(command=None, unconsolidatable=unconsolidatable)
 
@@ -71,8 +76,8 @@ def claims_worth_removing_later(
     plan: DisruptionPlanBuilder, deferred: Sequence[Candidate], removed_soon: frozenset[str]
 ) -> tuple[ClaimName, ...]:
     """Return the NodeClaims of the ``deferred`` (blocked for now) nodes that a search would remove if it could."""
-    search = _create_search(plan, deferred, removed_soon | nodes_expecting_pods(plan))
-    return tuple(c.claim.name for c in search.nodes_to_phase_out())
+    search_input = _search_input(plan, deferred, removed_soon | nodes_expecting_pods(plan))
+    return tuple(c.claim.name for c in nodes_to_phase_out(search_input))
 
 
 def revalidate_background_command(
@@ -90,10 +95,10 @@ def revalidate_background_command(
     )
 
 
-def _create_search(
+def _search_input(
     plan: DisruptionPlanBuilder, candidates: Sequence[Candidate], excluded_targets: frozenset[str]
-) -> ConsolidationSearch:
-    """Return a search among these nodes, in which the nodes named in ``excluded_targets`` take no pods."""
+) -> SearchInput:
+    """Return the input of a search among these nodes, in which the nodes named in ``excluded_targets`` take no pods."""
     # The input is built with all pods of the plan, so that none counts as bound to a node that it is leaving. Then only
     # the pods that the search may move are kept.
     inputs = build_scheduling_input(plan.cluster, plan.with_pods_of(candidates), excluded_nodes=excluded_targets)
@@ -101,11 +106,16 @@ def _create_search(
     for candidate in candidates:
         movable_pods.update(pod.key for pod in candidate.pods)
     inputs = msgspec.structs.replace(inputs, pods=tuple(pod for pod in inputs.pods if pod.key in movable_pods))
-    inputs = with_assumed_memory(inputs)
+    return SearchInput(plan.cluster, with_assumed_memory(inputs), candidates)
+
+
+def _create_search(
+    plan: DisruptionPlanBuilder, candidates: Sequence[Candidate], excluded_targets: frozenset[str]
+) -> ConsolidationSearch:
     find_replacement = partial(_cheaper_replacement, plan)
     validate = partial(predict_validation_objection, plan.cluster, plan.pods_to_schedule, plan.scheduled)
     return ConsolidationSearch(
-        plan.cluster, inputs, candidates, plan.budgets, find_replacement, validation_objection=validate
+        _search_input(plan, candidates, excluded_targets), plan.budgets, find_replacement, validate
     )
 
 

@@ -8,18 +8,21 @@
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from agent.core.provisioning.topology_domains.finder import DomainOfferings
 from agent.core.scheduling.equivalent_pods import PodGroup, PodRules
 from agent.core.scheduling.existing_nodes.node import ExistingNode
-from agent.core.scheduling.hostname_constraints import HostRule
+from agent.core.scheduling.hostname_constraints import EMPTY_HOST, HostRule, HostState
 from agent.core.scheduling.node_list import NodeList
 from agent.core.scheduling.topology.rules import NodeDomains, TopologyRules
 from agent.core.scheduling.topology.tables import TableEntry, Topology, add_to_counts
 from agent.model.names import PodKey
+from agent.model.resources import Resources
+
+_NO_FREE_CAPACITY: Final = Resources(-1, -1, -1, -1)
 
 
 class PodsForNewNodes(msgspec.Struct):
@@ -36,6 +39,19 @@ class PodsForNewNodes(msgspec.Struct):
     """How many of these pods must share a node. It is more than 1 only for pods with an affinity to each other."""
     keys: list[PodKey] = []
     """The pods. Each is included in ``counters``, so remove pods only through ``PodPlacer.unassign``."""
+
+
+class NodeChange(NamedTuple):
+    """Pods of one group that were put on a node or taken off it, with what it takes to undo that."""
+
+    node: ExistingNode
+    group_index: int
+    keys: Sequence[PodKey]
+    added_count: int
+    """Negative if the pods were taken off."""
+    counters: tuple[TableEntry, ...]
+    previous_free: Resources
+    previous_host: HostState
 
 
 class Attempt(NamedTuple):
@@ -66,6 +82,8 @@ class PodPlacer(msgspec.Struct):
     failed_attempts: set[Attempt] = set()
     new_node_tally: defaultdict[NodeDomains, int] = msgspec.field(default_factory=lambda: defaultdict(int))
     """How many pods were ever assigned to new nodes in each domain, even if unassigned since. It only breaks ties."""
+    journal: list[NodeChange] | None = None
+    """If this is a list, each placement on an existing node is appended to it, for ``undo``."""
     _rules_cache: dict[tuple[PodRules, int], TopologyRules] = {}
     _suitable_nodes_cache: dict[tuple[object, ...], dict[NodeDomains, NodeList]] = {}
 
@@ -98,12 +116,6 @@ class PodPlacer(msgspec.Struct):
             self._suitable_nodes_cache[key] = {values: NodeList(nodes) for values, nodes in nodes_by_domain.items()}
         return self._suitable_nodes_cache[key]
 
-    def record_freed_capacity(self, nodes: Collection[ExistingNode]) -> None:
-        """Tell the lists of ``suitable_nodes``, which skip full nodes, that these nodes have got capacity back."""
-        for node_list_by_domain in self._suitable_nodes_cache.values():
-            for node_list in node_list_by_domain.values():
-                node_list.record_freed_capacity(nodes)
-
     # Existing nodes
 
     def place_next(self, group_index: int, level: int, node: ExistingNode, pod_count: int) -> None:
@@ -130,15 +142,44 @@ class PodPlacer(msgspec.Struct):
             if keys_by_node:
                 self.waiting[group_index] = [key for key in keys if key not in node_by_pod]
 
+    def empty_node(self, node: ExistingNode, pods_by_group: Mapping[int, Sequence[PodKey]]) -> list[NodeChange]:
+        """Take these placed pods off the node, and let it take no others."""
+        changes = []
+        for group_index, keys in pods_by_group.items():
+            # Any level would do, because preferences do not affect where a pod is counted.
+            counters = self._counters(group_index, self.last_level(group_index), node)
+            changes.append(NodeChange(node, group_index, keys, -len(keys), counters, node.free, node.host_state))
+            add_to_counts(counters, -len(keys))
+        node.free = _NO_FREE_CAPACITY
+        node.host_state = EMPTY_HOST
+        return changes
+
+    def undo(self, changes: Sequence[NodeChange]) -> None:
+        """Undo an ``empty_node`` and the later placements of its pods, given in the order in which they were made."""
+        for change in reversed(changes):
+            add_to_counts(change.counters, -change.added_count)
+            change.node.free = change.previous_free
+            change.node.host_state = change.previous_host
+            if change.added_count < 0:
+                self.placed.update(dict.fromkeys(change.keys, change.node))
+        # The lists of ``suitable_nodes`` skip the nodes that they know to be full.
+        changed_nodes = {change.node.name: change.node for change in changes}
+        for node_list_by_domain in self._suitable_nodes_cache.values():
+            for node_list in node_list_by_domain.values():
+                node_list.record_freed_capacity(changed_nodes.values())
+
     def _put_on_node(self, group_index: int, level: int, node: ExistingNode, keys: Sequence[PodKey]) -> None:
-        """Count the pods on the node. Every placement goes through here, so a subclass can extend it to see them."""
         group = self.groups[group_index]
-        rules = self.topology_rules(group_index, level)
+        counters = self._counters(group_index, level, node)
+        if self.journal is not None:
+            self.journal.append(NodeChange(node, group_index, keys, len(keys), counters, node.free, node.host_state))
         node.add_pods(group, group.host_rules[level], len(keys))
-        node_domain = tuple(map(node.domain, rules.keys))
-        counters = rules.entries(node_domain, lambda spread: spread.includes_node(node))
         add_to_counts(counters, len(keys))
         self.placed.update(dict.fromkeys(keys, node))
+
+    def _counters(self, group_index: int, level: int, node: ExistingNode) -> tuple[TableEntry, ...]:
+        rules = self.topology_rules(group_index, level)
+        return rules.entries(tuple(map(node.domain, rules.keys)), lambda spread: spread.includes_node(node))
 
     # New nodes
 

@@ -24,13 +24,8 @@ from agent.core.scheduling.topology.tables import Topology
 from agent.model.kubernetes import Pod
 
 
-def start_scheduling(
-    inputs: SchedulingInput, pods: Sequence[Pod], placer_class: type[PodPlacer] = PodPlacer
-) -> SchedulingRun:
-    """Set up a scheduling run for ``pods``. Those that already have a target node are placed there right away.
-
-    Consolidation passes its own ``placer_class``, and uses the run without ``schedule``.
-    """
+def start_scheduling(inputs: SchedulingInput, pods: Sequence[Pod]) -> SchedulingRun:
+    """Set up a scheduling run for ``pods``. Those that already have a target node are placed there right away."""
     daemons = build_daemonset_pods(inputs.daemonsets, inputs.bound)  # one example pod for each DaemonSet
     running_pods = _running_pods(inputs)
     nodes = existing_nodes(inputs, _by_node_name(running_pods), daemons)
@@ -49,7 +44,7 @@ def start_scheduling(
         running_pods=(running.topology_pod for running in matched.running_pods),
     )
 
-    placer = placer_class(
+    placer = PodPlacer(
         groups=matched.groups,
         topology=topology,
         nodes=[node for node in nodes if _accepts_more_pods(node, inputs)],
