@@ -12,5 +12,5 @@ modules here are:
 * ``exception_barrier``: keeps a bug in one part of a decision from stopping the other parts.
 * ``in_process_state``: what the daemon remembers between cycles, and loses when it restarts.
 * ``state_in_configmap``: what has to survive a restart.
-* ``nodeclaim_finalizers_and_conditions``: routine updates of NodeClaims, which are planned outside ``decide``.
+* ``nodeclaim_updates`` and ``nodeclaim_conditions``: routine updates of NodeClaims, planned outside ``decide``.
 """

@@ -9,7 +9,7 @@ import pytest
 from agent.core.decide import decide
 from agent.core.lifecycle.nodeclaim_ready_condition import with_ready_condition
 from agent.core.lifecycle.nodepool_status import recent_joins, status_writes
-from agent.core.nodeclaim_finalizers_and_conditions import MAX_WRITES_PER_CYCLE, plan_nodeclaim_updates
+from agent.core.nodeclaim_updates import MAX_WRITES_PER_CYCLE, plan_nodeclaim_updates
 from agent.core.state.cluster import ClusterState
 from agent.model import actions as a
 from agent.model.inputs.in_process_state import InProcessState

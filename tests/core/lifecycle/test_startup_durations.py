@@ -10,7 +10,7 @@ import pytest
 from agent import wire
 from agent.core.explanations.nodes import explain_node
 from agent.core.lifecycle.startup_durations import POD_STARTED, StartupDuration, measure_startup
-from agent.core.nodeclaim_finalizers_and_conditions import plan_nodeclaim_updates
+from agent.core.nodeclaim_updates import plan_nodeclaim_updates
 from agent.model import names
 from agent.model.actions import WriteClaimStatus
 from agent.model.ec2 import Instance
