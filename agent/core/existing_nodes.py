@@ -112,7 +112,10 @@ def reconcile_existing(cluster: ClusterState, barrier: ExceptionBarrier) -> Exis
     in_process_state = snapshot.in_process_state
     with barrier.guard("the in-process state"):
         in_process_state = replace(
-            next_in_process_state(cluster, claim_results, sweep, pod_digests), shrink_at=shrink_at
+            next_in_process_state(cluster, claim_results),
+            orphans=sweep.orphans,
+            pod_digests=pod_digests,
+            shrink_at=shrink_at,
         )
 
     prices: dict[ClaimName, int] = {}

@@ -5,12 +5,16 @@ a row, or how often EC2 has not listed an instance. So each plan carries an ``In
 into the next snapshot. ``next_in_process_state`` updates it during a decision, and ``with_action_result`` after an
 action has run.
 
+A *listing* is one poll of EC2's instances. An *orphan* is an instance that Joinery launched, but that has no NodeClaim.
+
 This state is lost when the daemon restarts. What has to survive a restart is in ``state_in_configmap``.
 """
 
+from collections.abc import Iterable, Mapping
 from datetime import timedelta
+from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from agent.core.draining.workloads.data_left_behind import last_nodes_of_writers
 from agent.core.lifecycle.failed_launches import detect_failed_launch
@@ -18,7 +22,7 @@ from agent.core.lifecycle.image_bakes.builder_capacity import shorten_quota_erro
 from agent.core.lifecycle.nodeclaim_launch import EC2_VISIBILITY_DELAY, stored_launch_request_of
 from agent.core.lifecycle.nodepool_status import recent_joins
 from agent.core.lifecycle.observed_allocatable.corrections import with_observed_allocatable
-from agent.core.lifecycle.orphaned_instances import TERMINATION_LIMIT_WINDOW, OrphanSweep
+from agent.core.lifecycle.orphaned_instances import TERMINATION_LIMIT_WINDOW
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import DeleteClaim
@@ -31,55 +35,24 @@ _LAUNCH_RATE_WINDOW = timedelta(minutes=1)
 """How long a launch counts against the limit on launches per minute."""
 
 
-def next_in_process_state(
-    cluster: ClusterState,
-    claim_results: dict[ClaimName, ReconcileResult],
-    sweep: OrphanSweep,
-    pod_digests: dict[ClaimUid, str],
-) -> InProcessState:
+class _JoinAttempt(NamedTuple):
+    """A NodeClaim whose node has joined in this cycle, or whose failure to join has not been counted yet."""
+
+    pool: PoolName
+    has_joined: bool
+    is_new_failure: bool
+
+
+def next_in_process_state(cluster: ClusterState, claim_results: Mapping[ClaimName, ReconcileResult]) -> InProcessState:
     """Return the state for the next cycle: without expired entries, and with this cycle's observations.
 
-    Args:
-        cluster: The cluster, whose snapshot has the current state.
-        claim_results: What this cycle does with each NodeClaim. Deleted NodeClaims are missing, and so are those
-            with an action still in progress.
-        sweep: This cycle's result for orphans, which are instances that Joinery launched but that have no NodeClaim.
-        pod_digests: What ``detect_pod_events`` wants to remember about the pods on each NodeClaim's node.
+    ``claim_results`` says what this cycle does with each NodeClaim that is not deleted and has no action in progress.
     """
-    snapshot = cluster.snapshot
-    # This is the snapshot's state plus the allocatable that nodes report. Fields not replaced below carry over, so an
-    # entry that is not expired here or by the module that owns it stays until the daemon restarts.
-    state = with_observed_allocatable(cluster)
-    claim_uids = {claim.uid for claim in snapshot.claims}
-
-    # Many cycles see the same list of EC2 instances, which must be counted only once.
-    listed_at = snapshot.instances_listed_at if snapshot.instances is not None else None
-    is_new_listing = listed_at is not None and (state.last_listing_at is None or listed_at > state.last_listing_at)
-
-    failed_joins = _failed_join_uids(cluster, claim_results)
-    # A failed NodeClaim appears in several snapshots. It is remembered until it is gone, so that it counts only once.
-    new_failures = failed_joins.difference(snapshot.in_process_state.counted_join_failures)
-    counted_failures = failed_joins | claim_uids.intersection(state.counted_join_failures)
-
-    return msgspec.structs.replace(
-        state,
-        capacity_errors=tuple(error for error in shorten_quota_errors(cluster) if error.until > snapshot.now),
-        launch_errors={uid: error for uid, error in state.launch_errors.items() if uid in claim_uids},
-        launch_sent_at={uid: time for uid, time in state.launch_sent_at.items() if uid in claim_uids},
-        failed_checks={uid: time for uid, time in state.failed_checks.items() if uid in claim_uids},
-        missed_listings=_count_missed_listings(cluster) if is_new_listing else state.missed_listings,
-        last_listing_at=snapshot.instances_listed_at if is_new_listing else state.last_listing_at,
-        launch_times=tuple(time for time in state.launch_times if snapshot.now - time < _LAUNCH_RATE_WINDOW),
-        orphans=sweep.orphans,
-        orphan_termination_times=tuple(
-            time for time in state.orphan_termination_times if snapshot.now - time < TERMINATION_LIMIT_WINDOW
-        ),
-        join_failures=_count_join_failures(cluster, claim_results, new_failures),
-        recent_joins=recent_joins(cluster, _join_outcomes(cluster, claim_results, new_failures)),
-        counted_join_failures=tuple(sorted(counted_failures)),
-        pod_digests=pod_digests,
-        host_path_nodes=last_nodes_of_writers(cluster),
-    )
+    state = with_observed_allocatable(cluster)  # the snapshot's state, plus the allocatable that nodes report
+    state = _without_expired_entries(state, cluster)
+    state = _with_listing_counted(state, cluster)
+    state = _with_joins_counted(state, cluster, claim_results)
+    return replace(state, host_path_nodes=last_nodes_of_writers(cluster))
 
 
 def with_action_result(state: InProcessState, result: ActionResult) -> InProcessState:
@@ -102,10 +75,37 @@ def with_action_result(state: InProcessState, result: ActionResult) -> InProcess
     if result.failed_check is not None:
         claim_uid, failed_at = result.failed_check
         changes["failed_checks"] = state.failed_checks | {claim_uid: failed_at}
-    return msgspec.structs.replace(state, **changes)
+    return replace(state, **changes)
 
 
-def _count_missed_listings(cluster: ClusterState) -> dict[ClaimUid, int]:
+def _without_expired_entries(state: InProcessState, cluster: ClusterState) -> InProcessState:
+    now = cluster.snapshot.now
+    claim_uids = {claim.uid for claim in cluster.snapshot.claims}
+    return replace(
+        state,
+        capacity_errors=tuple(error for error in shorten_quota_errors(cluster) if error.until > now),
+        launch_errors={uid: error for uid, error in state.launch_errors.items() if uid in claim_uids},
+        launch_sent_at={uid: time for uid, time in state.launch_sent_at.items() if uid in claim_uids},
+        failed_checks={uid: time for uid, time in state.failed_checks.items() if uid in claim_uids},
+        launch_times=tuple(time for time in state.launch_times if now - time < _LAUNCH_RATE_WINDOW),
+        orphan_termination_times=tuple(
+            time for time in state.orphan_termination_times if now - time < TERMINATION_LIMIT_WINDOW
+        ),
+        counted_join_failures=tuple(uid for uid in state.counted_join_failures if uid in claim_uids),
+    )
+
+
+def _with_listing_counted(state: InProcessState, cluster: ClusterState) -> InProcessState:
+    """Count the snapshot's listing in ``missed_listings``, unless an earlier cycle has seen the same one."""
+    listed_at = cluster.snapshot.instances_listed_at
+    if cluster.snapshot.instances is None or listed_at is None:
+        return state
+    if state.last_listing_at is not None and listed_at <= state.last_listing_at:
+        return state
+    return replace(state, missed_listings=_count_missed_listings(state, cluster), last_listing_at=listed_at)
+
+
+def _count_missed_listings(state: InProcessState, cluster: ClusterState) -> dict[ClaimUid, int]:
     """Return, by NodeClaim UID, from how many EC2 listings in a row its instance has been missing.
 
     A NodeClaim whose instance is listed, or cannot be expected in this listing, has no entry. At
@@ -118,8 +118,8 @@ def _count_missed_listings(cluster: ClusterState) -> dict[ClaimUid, int]:
             continue
         # An instance that has lost its tags is missing from the listing until EC2 is asked for it by ID.
         instance_id = (claim.provider_id or "").rpartition("/")[2]
-        if instance_id not in snapshot.unqueried_instances and _is_listing_recent_enough(cluster, claim):
-            counts[claim.uid] = snapshot.in_process_state.missed_listings.get(claim.uid, 0) + 1
+        if instance_id not in snapshot.unqueried_instances and _is_listing_recent_enough(state, cluster, claim):
+            counts[claim.uid] = state.missed_listings.get(claim.uid, 0) + 1
     return counts
 
 
@@ -128,19 +128,39 @@ def _may_have_instance(claim: NodeClaim) -> bool:
     return claim.provider_id is not None or stored_launch_request_of(claim) is not None
 
 
-def _is_listing_recent_enough(cluster: ClusterState, claim: NodeClaim) -> bool:
+def _is_listing_recent_enough(state: InProcessState, cluster: ClusterState, claim: NodeClaim) -> bool:
     """Return whether the current list of instances should include the NodeClaim's instance.
 
     EC2 may take ``EC2_VISIBILITY_DELAY`` from the launch request until it lists a new instance.
     """
-    sent_at = cluster.snapshot.in_process_state.launch_sent_at.get(claim.uid)
+    sent_at = state.launch_sent_at.get(claim.uid)
     if sent_at is None:
         return True
     listed_at = cluster.snapshot.instances_listed_at
     return listed_at is not None and listed_at - sent_at >= EC2_VISIBILITY_DELAY
 
 
-def _failed_join_uids(cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult]) -> frozenset[ClaimUid]:
+def _with_joins_counted(
+    state: InProcessState, cluster: ClusterState, claim_results: Mapping[ClaimName, ReconcileResult]
+) -> InProcessState:
+    # A failed NodeClaim appears in several snapshots. It is remembered until it is gone, so that it counts only once.
+    new_failures = _failed_join_uids(cluster, claim_results).difference(state.counted_join_failures)
+    attempts = []
+    for claim in cluster.snapshot.claims:
+        has_joined = claim.name in claim_results and claim_results[claim.name].joined
+        if claim.pool is not None and (has_joined or claim.uid in new_failures):
+            attempts.append(_JoinAttempt(claim.pool, has_joined, is_new_failure=claim.uid in new_failures))
+
+    failures = _failures_in_a_row(state.join_failures, attempts)
+    return replace(
+        state,
+        join_failures={pool: count for pool, count in failures.items() if count and pool in cluster.pools_by_name},
+        recent_joins=recent_joins(cluster, _joins_by_pool(attempts)),
+        counted_join_failures=tuple(sorted(new_failures.union(state.counted_join_failures))),
+    )
+
+
+def _failed_join_uids(cluster: ClusterState, claim_results: Mapping[ClaimName, ReconcileResult]) -> frozenset[ClaimUid]:
     """Return the UIDs of the NodeClaims that are being deleted and whose instance never joined the cluster.
 
     NodeClaims that Joinery disrupted, and the test nodes of `joinery try`, do not count.
@@ -156,28 +176,15 @@ def _failed_join_uids(cluster: ClusterState, claim_results: dict[ClaimName, Reco
     return frozenset(failed_uids)
 
 
-def _count_join_failures(
-    cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult], new_failures: frozenset[ClaimUid]
-) -> dict[PoolName, int]:
-    """Return how many joins in a row have failed in each pool, for ``protected_mode``. A join resets the count."""
-    counts = dict(cluster.snapshot.in_process_state.join_failures)
-    for claim in cluster.snapshot.claims:
-        if claim.pool is None:
-            continue
-        if claim.uid in new_failures:
-            counts[claim.pool] = counts.get(claim.pool, 0) + 1
-        elif claim.name in claim_results and claim_results[claim.name].joined:
-            counts[claim.pool] = 0
-    return {pool: count for pool, count in counts.items() if count and pool in cluster.pools_by_name}
+def _failures_in_a_row(earlier: Mapping[PoolName, int], attempts: Iterable[_JoinAttempt]) -> dict[PoolName, int]:
+    counts = dict(earlier)
+    for attempt in attempts:
+        counts[attempt.pool] = counts.get(attempt.pool, 0) + 1 if attempt.is_new_failure else 0
+    return counts
 
 
-def _join_outcomes(
-    cluster: ClusterState, claim_results: dict[ClaimName, ReconcileResult], new_failures: frozenset[ClaimUid]
-) -> dict[PoolName, list[bool]]:
-    """Return this cycle's joins (True) and new failures (False) by pool, for the NodePool's status."""
-    outcomes: dict[PoolName, list[bool]] = {}
-    for claim in cluster.snapshot.claims:
-        has_joined = claim.name in claim_results and claim_results[claim.name].joined
-        if claim.pool is not None and (has_joined or claim.uid in new_failures):
-            outcomes.setdefault(claim.pool, []).append(has_joined)
-    return outcomes
+def _joins_by_pool(attempts: Iterable[_JoinAttempt]) -> dict[PoolName, list[bool]]:
+    joins: dict[PoolName, list[bool]] = {}
+    for attempt in attempts:
+        joins.setdefault(attempt.pool, []).append(attempt.has_joined)
+    return joins
