@@ -7,8 +7,8 @@ anywhere.
 Start with ``decide``, which calls most of the subpackages. ARCHITECTURE.md says what each of those is for. The other
 modules here are:
 
-* ``backoff_updates``, ``existing_nodes``, ``node_steps``, ``planned_deletions`` and ``plan_assembly``: steps of
-  ``decide``.
+* ``backoff_updates``, ``existing_nodes``, ``node_steps``, ``cluster_warnings``, ``planned_deletions``,
+  ``drains_in_progress`` and ``plan_assembly``: steps of ``decide``.
 * ``exception_barrier``: keeps a bug in one part of a decision from stopping the other parts.
 * ``in_process_state``: what the daemon remembers between cycles, and loses when it restarts.
 * ``state_in_configmap``: what has to survive a restart.

@@ -1,7 +1,9 @@
-"""Decides what happens to the NodeClaims, nodes and instances that already exist: steps 2 and 5 of ``decide``.
+"""Decides what happens to the NodeClaims and instances that already exist, before any new ones are planned.
 
-Each part runs in a ``barrier.guard`` block. If the block raises, its variables keep the fallback values that were
-assigned before it.
+Deleted NodeClaims are left to ``drains_in_progress``, which runs after provisioning.
+
+Each part runs behind the ``barrier``. If a ``guard`` block raises, its variables keep their earlier values. If the
+function of a ``run`` raises, the result is the fallback value: the second argument.
 
 An *orphan* is an instance that Joinery launched, but that has no NodeClaim. An object is *busy* while an action from an
 earlier cycle is still running on it. Nothing is decided for it meanwhile.
@@ -9,12 +11,13 @@ earlier cycle is still running on it. Nothing is decided for it meanwhile.
 
 from collections.abc import Iterable, Sequence
 from datetime import datetime
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from agent.core.admission.certificate_requests import plan_csr_reviews
-from agent.core.admission.serving_certificates import notices as serving_notices
+from agent.core.cluster_warnings import cluster_warnings
 from agent.core.disruption import rebalance_recommendations
 from agent.core.disruption.oversized_job_nodes import shrink_times
 from agent.core.disruption_blockers.recently_moved_pods import recent_moves
@@ -22,36 +25,28 @@ from agent.core.draining import (
     target_group_membership,
 )
 from agent.core.draining.deleted_pools.foreground_deletion import unblock_pool_deletions
-from agent.core.draining.deleted_pools.stuck_nodes import deleted_pool_warnings
-from agent.core.draining.drain_steps import DrainPlanner
 from agent.core.draining.hand_overs import release_endings
-from agent.core.draining.rollbacks import rollback_notices, rollback_steps
-from agent.core.draining.workloads import local_data_tracking
+from agent.core.draining.rollbacks import rollback_steps
 from agent.core.draining.workloads.move_records import ready_counts_before_moves
 from agent.core.exception_barrier import ExceptionBarrier
 from agent.core.in_process_state import next_in_process_state
 from agent.core.lifecycle import (
-    instances_of_deleted_clusters,
     nodepool_status,
     orphaned_instances,
     protected_mode,
-    retained_volumes,
 )
-from agent.core.lifecycle.cordoning.cordon_requests import CordonRequest, CordonRequests
+from agent.core.lifecycle.cordoning.cordon_requests import CordonRequests
 from agent.core.lifecycle.last_pod_event_time import detect_pod_events
 from agent.core.lifecycle.pod_network import network_test
-from agent.core.lifecycle.pod_network_readiness import dead_peer_notices
 from agent.core.lifecycle.reconcile_results import ReconcileResult
-from agent.core.node_steps import drain_fixed_worker, reconcile_claim, reconcile_deleted_claim
-from agent.core.scheduling.input_and_result import SchedulingResult
+from agent.core.node_steps import reconcile_claim
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
-from agent.core.state.cordon_annotations import CordonReason
 from agent.model.actions import Action, RecordPodEvent
 from agent.model.inputs.in_process_state import InProcessState
 from agent.model.inputs.stored_state import StoredState
-from agent.model.kubernetes import Node, NodeClaim
-from agent.model.names import ClaimName
+from agent.model.kubernetes import NodeClaim
+from agent.model.names import ClaimName, ClaimUid
 from agent.model.plan import Notice
 
 
@@ -71,68 +66,68 @@ class ExistingResult(msgspec.Struct, frozen=True):
     recheck_times: tuple[datetime | None, ...]
     """When each NodeClaim or drain needs another decision, even if nothing else changes. None: it does not."""
     cordon_requests: CordonRequests = {}
-    """What the drains request for each node. Empty until ``add_drains``."""
+    """What the drains request for each node. Empty until ``drains_in_progress.add_drains``."""
+
+
+class _PodChanges(NamedTuple):
+    events: tuple[RecordPodEvent, ...]
+    digests: dict[ClaimUid, str]
+    """A digest of each node's pods, by which the next cycle sees whether they have changed."""
+    shrink_at: dict[ClaimUid, datetime]
+    """For each node that is far too large for its Jobs: from when new Jobs no longer count as pod events."""
 
 
 def reconcile_existing(cluster: ClusterState, barrier: ExceptionBarrier) -> ExistingResult:
     """Reconcile the NodeClaims that are not deleted, the orphans, and the certificate requests of kubelets."""
-    snapshot = cluster.snapshot
-    claim_results: dict[ClaimName, ReconcileResult] = {}
-    for claim in snapshot.claims:
-        if claim.name not in snapshot.busy and claim.meta.deleted_at is None:
-            claim_results[claim.name] = ReconcileResult()
-            with barrier.guard(f"the next step of NodeClaim {claim.name}"):
-                claim_results[claim.name] = reconcile_claim(cluster, claim)
+    claim_results = _reconcile_claims(cluster, barrier)
+    unchanged_orphans = orphaned_instances.OrphanSweep.unchanged(cluster)
+    sweep = barrier.run("instances without a NodeClaim", unchanged_orphans, orphaned_instances.plan_sweep, cluster)
+    csr_reviews = barrier.run("certificate requests", (), plan_csr_reviews, cluster)
+    pod_changes = _detect_pod_changes(cluster, barrier)
 
-    actions: list[Action] = []
-    notices: list[Notice] = []
-    for result in claim_results.values():
-        actions += result.actions
-        notices += result.notices
-
-    # If the sweep fails, what is already known about orphans is carried over.
-    sweep = orphaned_instances.OrphanSweep(
-        (), (), snapshot.in_process_state.orphans, snapshot.configmap.stored.orphans_awaiting_user
-    )
-    with barrier.guard("instances without a NodeClaim"):
-        sweep = orphaned_instances.plan_sweep(cluster)
-    actions += sweep.actions
-    with barrier.guard("certificate requests"):
-        actions += plan_csr_reviews(cluster)
-
-    # A node's digest changes with its pods. ``shrink_at`` is, for each node that is far too large for its Jobs, the
-    # time from which new Jobs no longer restart consolidateAfter.
-    pod_events: tuple[RecordPodEvent, ...] = ()
-    pod_digests = snapshot.in_process_state.pod_digests
-    shrink_at = snapshot.in_process_state.shrink_at
-    with barrier.guard("pod events"):
-        shrink_at = shrink_times(cluster)
-        pod_events, pod_digests = detect_pod_events(cluster, shrink_at)
-
-    in_process_state = snapshot.in_process_state
+    in_process_state = cluster.snapshot.in_process_state
     with barrier.guard("the in-process state"):
         in_process_state = replace(
             next_in_process_state(cluster, claim_results),
             orphans=sweep.orphans,
-            pod_digests=pod_digests,
-            shrink_at=shrink_at,
+            pod_digests=pod_changes.digests,
+            shrink_at=pod_changes.shrink_at,
         )
+    prices: dict[ClaimName, int] = barrier.run("node prices", {}, _claim_prices, cluster)
 
-    prices: dict[ClaimName, int] = {}
-    with barrier.guard("node prices"):
-        prices = _claim_prices(cluster)
-
+    claim_actions = [action for result in claim_results.values() for action in result.actions]
+    claim_notices = [notice for result in claim_results.values() for notice in result.notices]
     joined_claims = [cluster.claims_by_name[name] for name, result in claim_results.items() if result.joined]
     return ExistingResult(
-        actions=tuple(actions),
-        deferred_writes=_deferred_writes(cluster, in_process_state, joined_claims, pod_events, barrier),
-        pod_events=pod_events,
-        notices=(*notices, *sweep.notices, *_cluster_warnings(cluster, barrier)),
+        actions=(*claim_actions, *sweep.actions, *csr_reviews),
+        deferred_writes=_deferred_writes(cluster, in_process_state, joined_claims, pod_changes.events, barrier),
+        pod_events=pod_changes.events,
+        notices=(*claim_notices, *sweep.notices, *cluster_warnings(cluster, barrier)),
         stored_state=_next_stored_state(cluster, sweep, barrier),
         in_process_state=in_process_state,
         prices=prices,
         recheck_times=tuple(result.next_at for result in claim_results.values()),
     )
+
+
+def _reconcile_claims(cluster: ClusterState, barrier: ExceptionBarrier) -> dict[ClaimName, ReconcileResult]:
+    results: dict[ClaimName, ReconcileResult] = {}
+    for claim in cluster.snapshot.claims:
+        if claim.name not in cluster.snapshot.busy and claim.meta.deleted_at is None:
+            part = f"the next step of NodeClaim {claim.name}"
+            results[claim.name] = barrier.run(part, ReconcileResult(), reconcile_claim, cluster, claim)
+    return results
+
+
+def _detect_pod_changes(cluster: ClusterState, barrier: ExceptionBarrier) -> _PodChanges:
+    """Return which nodes have gained or lost pods. What cannot be computed keeps the last cycle's value."""
+    earlier = cluster.snapshot.in_process_state
+    changes = _PodChanges(events=(), digests=earlier.pod_digests, shrink_at=earlier.shrink_at)
+    with barrier.guard("pod events"):
+        changes = changes._replace(shrink_at=shrink_times(cluster))
+        events, digests = detect_pod_events(cluster, changes.shrink_at)
+        changes = changes._replace(events=events, digests=digests)
+    return changes
 
 
 def _claim_prices(cluster: ClusterState) -> dict[ClaimName, int]:
@@ -170,34 +165,6 @@ def _deferred_writes(
     return tuple(actions)
 
 
-def _cluster_warnings(cluster: ClusterState, barrier: ExceptionBarrier) -> list[Notice]:
-    """Return the warnings that follow from the cluster alone, whatever this plan does."""
-    notices: list[Notice] = []
-    with barrier.guard("nodes without a NodeClaim"):
-        notices += orphaned_instances.untagged_node_notices(cluster)
-    with barrier.guard("earlier clusters"):
-        notices += instances_of_deleted_clusters.notices(cluster.snapshot)
-    with barrier.guard("leftover disks"):
-        notices += retained_volumes.notices(cluster.snapshot)
-    with barrier.guard("unused data"):
-        notices += local_data_tracking.data_warnings(cluster)
-    with barrier.guard("pods that were rolled back"):
-        notices += rollback_notices.notices(cluster)
-    with barrier.guard("data on spot"):
-        notices += local_data_tracking.data_on_spot_warnings(cluster)
-    with barrier.guard("errors in manifests"):
-        notices += nodepool_status.notices(cluster)
-    with barrier.guard("target groups"):
-        notices += target_group_membership.notices(cluster)
-    with barrier.guard("dead peers of the pod network"):
-        notices += dead_peer_notices(cluster)
-    with barrier.guard("failed tests of the pod network"):
-        notices += network_test.notices(cluster)
-    with barrier.guard("serving certificates"):
-        notices += serving_notices(cluster)
-    return notices
-
-
 def _next_stored_state(
     cluster: ClusterState, sweep: orphaned_instances.OrphanSweep, barrier: ExceptionBarrier
 ) -> StoredState:
@@ -211,59 +178,3 @@ def _next_stored_state(
     with barrier.guard("replica counts before drains"):
         stored = replace(stored, replicas_before_drain=ready_counts_before_moves(cluster, stored.recent_moves))
     return stored
-
-
-def add_drains(
-    cluster: ClusterState, existing: ExistingResult, scheduled: SchedulingResult, barrier: ExceptionBarrier
-) -> ExistingResult:
-    """Return ``existing`` with the next step of each deleted NodeClaim, and of each node under `joinery replace`.
-
-    This comes after provisioning, because a drain needs to know where its pods can run, which ``scheduled`` says.
-    """
-    drains = DrainPlanner(cluster, scheduled)
-    results: list[ReconcileResult] = []
-    cordon_requests: dict[str, CordonRequest] = {}  # by node name
-
-    def record(node: Node | None, result: ReconcileResult) -> None:
-        results.append(result)
-        if node is None:
-            return
-        # A node that is returning to its pool has several NodeClaims. The most restrictive request wins.
-        if node.name not in cordon_requests or cordon_requests[node.name].state < result.cordon_request.state:
-            cordon_requests[node.name] = result.cordon_request
-
-    # A drain that is busy or raises gets ``no_change``, which keeps its cordon. With no request, it would lose that.
-    no_change = ReconcileResult()
-    for claim in cluster.snapshot.claims:
-        if claim.meta.deleted_at is None:
-            continue
-        result = no_change
-        if claim.name not in cluster.snapshot.busy:
-            with barrier.guard(f"the next step of NodeClaim {claim.name}"):
-                result = reconcile_deleted_claim(cluster, drains, claim)
-        record(cluster.node_of(claim), result)
-
-    for node in cluster.workers_being_replaced():
-        result = no_change
-        if node.name not in cluster.snapshot.busy:
-            with barrier.guard(f"the drain of node {node.name}"):
-                result = drain_fixed_worker(cluster, drains, node)
-        record(node, result)
-
-    with barrier.guard("deleted NodePools"):
-        pool_warnings = tuple(deleted_pool_warnings(cluster, drains.by_node.values()))
-        results.append(ReconcileResult(notices=pool_warnings))
-
-    actions: list[Action] = []
-    notices: list[Notice] = []
-    for result in results:
-        actions += result.actions
-        notices += result.notices
-    recheck_times = tuple(result.next_at for result in results)
-    return replace(
-        existing,
-        actions=(*actions, *existing.actions),
-        notices=(*notices, *existing.notices),
-        recheck_times=recheck_times + existing.recheck_times,
-        cordon_requests={CordonReason.DRAIN: cordon_requests},
-    )
