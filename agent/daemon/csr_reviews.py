@@ -156,7 +156,7 @@ class CsrReviewer:
             request, instance, attested_only=self._attested_only
         )
         # ``attested`` relaxes two checks, so with it, an approval is valid only after the proof below.
-        evidence = replace(self._cached_evidence(), machine=instance, attested=needs_proof)
+        evidence = replace(self._cached_evidence(), machine=instance, awaits_attestation=needs_proof)
         verdict = review(request, evidence)
         # STS is called only for a CSR that has passed every other check.
         if verdict.decision != "approve" or instance is None or self._verifier is None or not needs_proof:
@@ -178,7 +178,7 @@ class CsrReviewer:
             claims=self._cache.items(CLAIMS),
             requests=self._cache.items(CSRS),
             approved=self._approved_uids,
-            node_name=self._node_naming,
+            node_naming=self._node_naming,
         )
 
     def _find_instance(self, node_name: str, listing: InstanceListing) -> Instance | None:

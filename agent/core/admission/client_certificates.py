@@ -88,13 +88,13 @@ class CsrEvidence(msgspec.Struct, frozen=True):
     """All CSRs in the cluster. The one under review may or may not be among them."""
     approved: frozenset[str] = frozenset()
     """UIDs of CSRs that this process has tried to approve. If the response was lost, they may still look undecided."""
-    attested: bool = False
+    awaits_attestation: bool = False
     """Whether the instance has yet to prove that it sent the CSR (see ``requires_attestation``).
 
     It relaxes two checks, so the caller must check that proof before it acts on an approval.
     """
-    node_name: str = "instance-id"
-    """Not a name, but how nodes are named: the setting ``nodeName``, "instance-id" or "private-dns"."""
+    node_naming: str = "instance-id"
+    """How nodes are named: the setting ``nodeName``, "instance-id" or "private-dns"."""
 
 
 # The review
@@ -114,7 +114,7 @@ def review(request: CertificateRequest, evidence: CsrEvidence) -> CsrVerdict:
             return defer(f"EC2 does not list {node_name} yet; retrying")
         return deny(request, f"EC2 has no instance {node_name} with this cluster's tag")
 
-    expected_name = node_name_of(instance, evidence.node_name)
+    expected_name = node_name_of(instance, evidence.node_naming)
     if node_name != expected_name:
         return deny(request, f"{node_name} is not the node name of instance {instance.id}, which is {expected_name}")
     if problem := _why_not_worker(instance, evidence.cluster):
@@ -133,7 +133,7 @@ def review_without_aws(request: CertificateRequest, evidence: CsrEvidence) -> Cs
 
     None means that the CSR has passed so far, and that its instance must be checked next. The daemon calls this first,
     so that a flood of invalid CSRs cannot use up the account's quota of EC2 calls. It has not set ``evidence.machine``
-    and ``evidence.attested`` by then, so a check that reads them belongs in ``review``.
+    and ``evidence.awaits_attestation`` by then, so a check that reads them belongs in ``review``.
     """
     if not needs_review(request, evidence.token_ids):
         return CsrVerdict("ignore")
@@ -280,7 +280,7 @@ def is_worker(instance: Instance, cluster: ClusterIdentity) -> bool:
 
 def _why_invalid_node_name(node_name: str, evidence: CsrEvidence) -> str:
     """Check the form of an instance ID. A private DNS name passes, and ``review`` compares it with the instance's."""
-    if evidence.node_name != "instance-id" or INSTANCE_ID_PATTERN.fullmatch(node_name):
+    if evidence.node_naming != "instance-id" or INSTANCE_ID_PATTERN.fullmatch(node_name):
         return ""
     return (
         f"{node_name} is not an EC2 instance ID, but nodes that join with this bootstrap token must be named after "
@@ -324,7 +324,7 @@ def _why_not_newly_booted(request: CertificateRequest, instance: Instance, evide
     # Measure up to the CSR's creation, so that time during which the daemon was down does not count.
     uptime = (request.meta.created_at or evidence.now) - instance.launched_at
     # An attested instance needs no age limit, because it proves that the CSR is its own.
-    if evidence.attested or uptime <= timedelta(seconds=_JOIN_WINDOW_SECONDS):
+    if evidence.awaits_attestation or uptime <= timedelta(seconds=_JOIN_WINDOW_SECONDS):
         return ""
     return (
         f"instance {instance.id} was started more than {format_duration(_JOIN_WINDOW_SECONDS)} before the request, "
@@ -368,7 +368,7 @@ def _why_superseded(request: CertificateRequest, evidence: CsrEvidence) -> str:
     The kubelet makes a new key whenever it restarts, is denied or has waited for 15 minutes. An instance gets only one
     certificate, which must not go to a discarded key.
     """
-    if evidence.attested:
+    if evidence.awaits_attestation:
         return ""  # an attested instance keeps its key
     age = _age(request, evidence.now)
     for rival in _rivals(request, evidence):

@@ -86,6 +86,7 @@ def notices(cluster: ClusterState) -> tuple[Notice, ...]:
         failed_review = verdict.decision == "ignore" and verdict.reason is not None
         age = snapshot.now - (request.meta.created_at or snapshot.now)
         if failed_review and _WARN_AFTER <= age <= _ABANDONED_AFTER:
+            # The CSR stays pending despite this reason code, which users' programs read.
             reason = Reason("CertificateDenied", f"{verdict.reason}; {advice}")
             warnings.append(Notice("Node", requested_node_name(request), reason))
     return tuple(warnings)

@@ -104,7 +104,7 @@ class CpuCreditEstimator:
             cost_change += cost_after - cost_before
         for candidate in self._to_remove:
             load = self._load_by_t_node.get(candidate.node.name)
-            if load is not None:
+            if load is not None:  # its guessed usage stays within the baseline (``_spare_milli``), and so was free
                 cost_change -= surplus_credit_price(load.instance_type, load.requested_milli)
         return max(0, cost_change)
 
