@@ -18,8 +18,9 @@ KEEP = (
         "\nRULES: Final = (\n",
         """
 from agent.core.disruption_blockers.blocker import BlockerKind
+from agent.model import names
 def held_by_pin(cluster, candidate):
-    if "example.com/pinned" in candidate.node.meta.annotations:
+    if names.PINNED in candidate.node.meta.annotations:
         return DisruptionBlocker(f"Node {candidate.node.name}", "it is pinned", kind=BlockerKind.ANNOTATION)
 RULES = (BlockingRule(held_by_pin, Urgency.CONSOLIDATION),
 """,

@@ -50,7 +50,8 @@ def prepare_and_warn(
     evictions = switchovers.evictions if switchovers else ()
     # A second write to the same node would conflict with the first.
     already_written = {action.claim for action in (*ongoing.actions, *evictions, *finishing)}
-    actions = (*evictions, *finishing, *(action for action in idle if action.claim not in already_written))
+    unwritten_idle = [action for action in idle if action.claim not in already_written]
+    actions: tuple[EvictPod | SetFinishing | SetIdle, ...] = (*evictions, *finishing, *unwritten_idle)
     if switchovers is None:
         return FollowUp(warned.warnings, warned.recheck_times, actions)
     return FollowUp(

@@ -20,7 +20,7 @@ from agent.core.disruption_blockers.running_gangs import (
     group_by_shared_gangs,
 )
 from agent.core.state.cluster import ClusterState
-from agent.model.names import ClaimName
+from agent.model.names import ClaimName, NodeName
 
 _MAX_FAILED_GANG_SIMULATIONS: Final = 8
 """After this many gangs whose pods fit nowhere else, no further gang is simulated in the same cycle."""
@@ -128,7 +128,7 @@ def _gang_blocker(
     cluster: ClusterState,
     group: Sequence[Candidate],
     own_blockers: Mapping[ClaimName, DisruptionBlocker],
-    candidate_names: set[str],
+    candidate_names: set[NodeName],
 ) -> DisruptionBlocker | None:
     """Return what blocks the whole group: one of its nodes, a back-off, or another node of its gangs. Else None."""
     for candidate in group:

@@ -30,7 +30,8 @@ class OfferingIndexInput(msgspec.Struct, frozen=True):
 def cached_indexes(*by_weight: OfferingIndexInput) -> tuple[OfferingIndex, ...]:
     """Return one index for each argument, reusing the indexes of an earlier decision if the input is equal."""
     catalogs = [types for sources in by_weight for types in sources.types]
-    largest_catalog = InstanceTypeCatalog.of(max(catalogs, key=len, default=()))
+    most_types = max(catalogs, key=len, default=())
+    largest_catalog = InstanceTypeCatalog.of(most_types)
 
     # All weights share one entry. The cache is small, and separate entries would displace each other.
     key = [_cache_key(sources) for sources in by_weight]

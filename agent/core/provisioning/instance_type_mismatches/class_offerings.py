@@ -4,8 +4,6 @@ An *offering* is an instance type in one zone with one capacity type. A *mask* i
 The masks of ``ClassOfferings.index`` differ from those of the scheduler's index, so no public method uses one.
 """
 
-from typing import NamedTuple
-
 import msgspec
 
 from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
@@ -16,7 +14,7 @@ from agent.core.scheduling.requirements import Requirements, ValueSet
 from agent.model.kubernetes import NodePool
 
 
-class ClassOfferings(NamedTuple):
+class ClassOfferings(msgspec.Struct, frozen=True):
     pool: NodePool
     index: OfferingIndex
 
