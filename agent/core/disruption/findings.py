@@ -1,7 +1,8 @@
 """Collects what one cycle finds out besides its disruptions: what blocks other nodes, and when to decide again.
 
-Any step of ``disrupt.plan_disruption`` may add findings. They have no effect on simulations or budgets. The warnings
-and taints follow from them, and they are reported with the plan.
+Any step of ``disrupt.plan_disruption`` may add findings. The warnings and taints follow from them, and they are
+reported with the plan. Later methods read ``blocked`` too: ``terminate_first`` takes its nodes from it, and
+consolidation moves no pods to a node that only waits for its turn (``consolidation_targets``).
 """
 
 from collections import defaultdict
