@@ -44,7 +44,7 @@ def admit_replicas(
     volume_masks = _offerings_near_volumes(inputs, pool, offerings)
     launches: list[AllowedLaunch] = []
 
-    # Each attempt avoids fewer offerings, in case those so far were not enough, for example for minValues.
+    # Later attempts allow avoided zones or types again, in case the others were not enough, for example for minValues.
     for avoided in avoidance_attempts(inputs.avoided):
         allowed = launchable & ~offerings.mask_of_capacity_errors(avoided)
         if not allowed:
