@@ -36,7 +36,7 @@ class Drain(msgspec.Struct, frozen=True, dict=True):
     """Why and how urgently the node is removed."""
     node: Node
     began_at: datetime
-    """``disruption.drain_started_at``, or the present time if that is None."""
+    """``disruption.drain_started_at``, which is never None for a node with a drain."""
     pods_to_wait_for: list[Pod]
     """The pods that must be gone before the instance may be terminated."""
     finishing_pods: list[Pod]
