@@ -66,7 +66,7 @@ def drain_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, no
     step = drains.step(drain)
     if step is None:
         return None
-    # The cordon is in place by now, so this condition's time serves as ``NodeDisruption.cordoned_at``.
+    # The Node shows the taint by now, so this condition's time serves as ``NodeDisruption.cordoned_at``.
     actions = (*step.actions, *set_condition(claim, "Drained", "Unknown", "Draining"))
     return replace(step, actions=actions, cordon_request=cordon_request)
 
