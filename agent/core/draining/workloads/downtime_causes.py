@@ -54,8 +54,8 @@ class DowntimeCause(Enum):
         "it has one replica, and the setting handOver is off",
         SuggestedEdit.ENABLE_HAND_OVER,
     )
-    # Like HAND_OVER_OFF, for a pod that seems to have data, and so must not be advised to run a second replica. Such a
-    # pod can be handed over only if the user has opted in with an annotation, hence the code and the text.
+    # Like HAND_OVER_OFF, for a pod that seems to have data, and so must not be advised to run a second replica. Its
+    # data blocks a voluntary disruption first, unless the user has opted in with an annotation, hence the text.
     HAND_OVER_OFF_WITH_DATA = (
         "opted-in",
         "its annotation allows a hand-over, but the setting handOver is off",
