@@ -155,7 +155,7 @@ class CsrReviewer:
         needs_proof = self._verifier is not None and requires_attestation(
             request, instance, attested_only=self._attested_only
         )
-        # ``attested`` relaxes two checks, so with it, an approval is valid only after the proof below.
+        # ``awaits_attestation`` relaxes two checks, so with it, an approval is valid only after the proof below.
         evidence = replace(self._cached_evidence(), machine=instance, awaits_attestation=needs_proof)
         verdict = review(request, evidence)
         # STS is called only for a CSR that has passed every other check.
