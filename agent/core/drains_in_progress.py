@@ -19,6 +19,7 @@ from agent.core.node_steps import drain_fixed_worker, reconcile_deleted_claim
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import CordonReason
+from agent.core.state.removals import workers_being_replaced
 from agent.model.kubernetes import Node
 
 _NO_CHANGE: Final = ReconcileResult()
@@ -64,7 +65,7 @@ def _deleted_claim_steps(
 
 
 def _fixed_worker_steps(cluster: ClusterState, drains: DrainPlanner, barrier: ExceptionBarrier) -> Iterator[_DrainStep]:
-    for node in cluster.workers_being_replaced():
+    for node in workers_being_replaced(cluster):
         result = _NO_CHANGE
         if node.name not in cluster.snapshot.busy:
             result = barrier.run(

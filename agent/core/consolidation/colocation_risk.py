@@ -22,6 +22,7 @@ from agent.core.draining.full_node_taints import nodes_tainted_during_moves
 from agent.core.scheduling.full_node_avoidance import prefers_untainted
 from agent.core.scheduling.node_fit import pod_fits_node, unrequested_capacity_of
 from agent.core.state.cluster import ClusterState, nodes_by_name
+from agent.core.state.removals import all_disruptions
 from agent.model.kubernetes import Node, Pod
 from agent.model.plan import Placement
 from agent.model.resources import Resources
@@ -52,7 +53,7 @@ class _PlannedMoves:
         self._placement_by_pod = {placement.pod: placement for placement in replacement.result.placements}
         self._tainted_names = nodes_tainted_during_moves(cluster, replacement.result.placements)
         self._removed_names = {candidate.node.name for candidate in to_remove}
-        self._removed_names |= {node.name for _, node in cluster.disruptions()}
+        self._removed_names |= {node.name for _, node in all_disruptions(cluster)}
 
     def could_colocate(self, evicted_replicas: Sequence[Pod]) -> bool:
         """Return whether evicting these pods of one workload could take it from several nodes to one."""

@@ -90,7 +90,7 @@ def _build_notes(
 def _is_worth_a_note(cluster: ClusterState, replicas: ColocatedReplicas) -> bool:
     """Return whether the replicas will go on sharing their node, and the user has not accepted that risk."""
     node = replicas.node
-    is_tainted_control_plane = cluster.is_control_plane(node) and not tolerates((), node.taints)
+    is_tainted_control_plane = node.is_control_plane and not tolerates((), node.taints)
     if is_tainted_control_plane:
         return False  # kubeadm starts CoreDNS there before any worker has joined
     # A rollout or an autoscaler may still separate new replicas. If the node is being removed, they move anyway.

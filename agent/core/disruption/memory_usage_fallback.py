@@ -16,6 +16,7 @@ from agent.core.disruption.simulation.stuck_nodes import CAPACITY_SHORTAGE_CODES
 from agent.core.memory_usage.effective_requests import with_less_used_memory
 from agent.core.provisioning.provisioner import ProvisioningResult
 from agent.core.state.cluster import ClusterState
+from agent.core.state.removals import all_disruptions
 from agent.model.names import PodKey
 from agent.model.reasons import SchedulingFailure
 
@@ -74,7 +75,7 @@ def _unschedulable_pods(cluster: ClusterState, decision: Decision) -> set[PodKey
     node_by_pod = {pod.key: pod.node_name for pod in provisioning.pods}
     # Left out are consolidated nodes, and those without a NodeClaim, which `joinery replace` drains: both can stay.
     nodes_to_vacate = {
-        node.name for removal, node in cluster.disruptions() if removal.claim and not removal.policy.is_consolidation
+        node.name for removal, node in all_disruptions(cluster) if removal.claim and not removal.policy.is_consolidation
     }
     for failure in provisioning.scheduled.failures:
         node_name = node_by_pod.get(failure.pod)

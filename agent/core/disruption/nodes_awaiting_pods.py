@@ -19,6 +19,7 @@ from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.pod_classification import find_preemptors, is_reschedulable, pods_launched_for
 from agent.core.state.cluster import ClusterState
+from agent.core.state.removals import all_disruptions
 from agent.core.state.state_nodes import StateNode
 from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.names import ClaimName, PodKey
@@ -31,7 +32,7 @@ def pods_yet_to_move(cluster: ClusterState) -> frozenset[PodKey]:
     """
     now = cluster.snapshot.now
     keys = {pod.key for pod in terminating_without_replacement(cluster)}
-    for _, node in cluster.disruptions():
+    for _, node in all_disruptions(cluster):
         for pod in cluster.pods_by_node.get(node.name, ()):
             # A stuck pod is still reschedulable if it belongs to a StatefulSet, which recreates it once it is gone.
             if not _is_stuck_terminating(pod, now) or is_reschedulable(pod):

@@ -20,6 +20,7 @@ from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
+from agent.core.state.removals import all_disruptions
 from agent.core.state.replacement_progress import replacement_names_of
 from agent.model.inputs.observations import EvictedRequests
 from agent.model.inputs.stored_state import Backoff
@@ -133,7 +134,7 @@ def backoffs_for_unused_replacements(cluster: ClusterState) -> Backoffs:
 
 def _pods_that_missed_their_new_node(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Pod]]:
     """Yield each NodeClaim that consolidation launched in vain, with each pod that was bound elsewhere instead."""
-    for disruption, old_node in cluster.disruptions():
+    for disruption, old_node in all_disruptions(cluster):
         old_claim = disruption.claim
         if old_claim is None or old_claim.meta.deleted_at is None or not disruption.policy.is_consolidation:
             continue

@@ -133,7 +133,7 @@ def fixed_worker_directory(cluster: ClusterState, replicas: ColocatedReplicas) -
 def _node_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     """Return why no replica may be moved off this node now, or "" if one may."""
     node = replicas.node
-    if cluster.is_control_plane(node):
+    if node.is_control_plane:
         return "that node belongs to the control plane"
     if node.unschedulable or not is_ready_and_not_disrupted(cluster, node):
         return "that node is cordoned, not Ready or being removed"

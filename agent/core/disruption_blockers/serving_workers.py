@@ -38,7 +38,7 @@ def first_serving_workers(cluster: ClusterState, limit: int) -> list[Node]:
 
 
 def _is_serving_worker(cluster: ClusterState, node: Node) -> bool:
-    if cluster.is_control_plane(node) or not is_ready_and_not_disrupted(cluster, node):
+    if node.is_control_plane or not is_ready_and_not_disrupted(cluster, node):
         return False
     return any(is_serving(cluster, pod) for pod in cluster.pods_by_node.get(node.name, ()))
 

@@ -12,6 +12,7 @@ from agent.core.draining.pods_without_destination import nodes_leaving_pods_pend
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
+from agent.core.state.removals import all_disruptions
 from agent.model import names
 from agent.model.kubernetes import NodeClaim
 from agent.model.names import NodeName
@@ -21,7 +22,7 @@ def drains_by_node(cluster: ClusterState, placements: PodPlacements) -> dict[Nod
     """Return the drain of each node that has one. A node that still waits for its replacement has none."""
     database_uids = databases_at_risk(cluster)
     drains: dict[NodeName, Drain] = {}
-    for disruption, node in cluster.disruptions():
+    for disruption, node in all_disruptions(cluster):
         if disruption.drain_started_at is None:
             continue
         finishing_pods = awaited_pods.unfinished_work(cluster, disruption, node)

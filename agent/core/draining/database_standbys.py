@@ -9,6 +9,7 @@ from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.eviction_rules import pdb_selects, pdbs_blocking_eviction
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
+from agent.core.state.removals import all_disruptions
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName
 
@@ -19,9 +20,9 @@ def databases_at_risk(cluster: ClusterState) -> set[str]:
     A standby is safe if it is ready on a node that is not being removed. No drain stops the pods of these databases
     until the primary's deadline, or until their operator has switched over.
     """
-    disrupted_nodes = {node.name for _, node in cluster.disruptions()}
+    disrupted_nodes = {node.name for _, node in all_disruptions(cluster)}
     owner_uids: set[str] = set()
-    for disruption, node in cluster.disruptions():
+    for disruption, node in all_disruptions(cluster):
         is_before_deadline = disruption.deadline is not None and cluster.snapshot.now < disruption.deadline
         # A primary on a dead node (``skips_graceful_drain``) acknowledges no more writes.
         if not disruption.is_reclaimed or disruption.skips_graceful_drain or not is_before_deadline:

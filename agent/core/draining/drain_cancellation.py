@@ -19,6 +19,7 @@ from agent.core.scheduling.eviction_rules import find_violated_pdb
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import Urgency
+from agent.core.state.removals import disruption_of
 from agent.model.kubernetes import NodeClaim
 
 _EARLIEST_SHARE_OF_TIMEOUT = 0.5
@@ -31,7 +32,7 @@ _SLOW_START_SHARE_OF_TIMEOUT = 0.9
 
 def why_cancel_drain(cluster: ClusterState, claim: NodeClaim) -> str:
     """Return why the NodeClaim's drain should be canceled, or "" if it should continue."""
-    disruption = cluster.disruption_of(claim)
+    disruption = disruption_of(cluster, claim)
     if disruption is None or disruption.drain_started_at is None:
         return ""
     if disruption.policy.urgency > Urgency.DRIFT:

@@ -24,6 +24,7 @@ from agent.core.memory_usage.full_nodes import free_bytes
 from agent.core.scheduling.eviction_rules import pdbs_blocking_eviction
 from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.state.cluster import ClusterState
+from agent.core.state.removals import all_disruptions
 from agent.model import names
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import NodeName
@@ -154,7 +155,7 @@ def _has_outdated_taint(cluster: ClusterState, planned: tuple[Placement, ...], t
 def _under_requesting_pods(cluster: ClusterState) -> list[Pod]:
     """Return the pods that use more memory than they request, and have to move off a node that is being removed."""
     pods = []
-    for _, node in cluster.disruptions():
+    for _, node in all_disruptions(cluster):
         pods += [
             pod
             for pod in cluster.pods_by_node.get(node.name, ())

@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from agent.core.draining.load_balancers.targets import has_other_target, is_excluded
 from agent.core.state.cluster import ClusterState
+from agent.core.state.removals import disruption_of
 from agent.model.actions import SetTargetGroups, object_ref
 from agent.model.kubernetes import Node, NodeClaim
 from agent.model.names import InstanceId
@@ -106,7 +107,7 @@ def _change_for(cluster: ClusterState, member: _Member, groups: Mapping[str, Tar
         return _Change(_Direction.LEAVE, list(member.recorded_arns))
     if is_excluded(member.node):
         return _change_when_excluded(member, groups)
-    disruption = cluster.disruption_of(member.claim)
+    disruption = disruption_of(cluster, member.claim)
     if disruption is not None and disruption.is_reclaimed:
         return _change_when_reclaimed(cluster, member, groups)
     return _change_in_service(cluster, member, groups)

@@ -120,7 +120,7 @@ def _schedulable_nodes(cluster: ClusterState) -> _SchedulableNodes:
         claim = cluster.claim_of(node.name)
         if claim is None:
             # A control-plane node counts only if it accepts pods without any toleration.
-            if _is_schedulable(node) and (not cluster.is_control_plane(node) or tolerates((), node.taints)):
+            if _is_schedulable(node) and (not node.is_control_plane or tolerates((), node.taints)):
                 fixed_nodes.append(node)
         elif claim.is_being_removed:
             continue

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from agent.core.disruption.methods.run_in_order import METHODS
 from agent.core.disruption.separation.reporting import separated_pods
 from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.lifecycle.failed_launches import launch_error_message
 from agent.core.lifecycle.nodepool_status import is_joinery_paused
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import read_disruption_reason
@@ -115,7 +116,7 @@ def _why_disruption_began(claim: NodeClaim) -> str:
 
 def _new_node_status(cluster: ClusterState, claim: NodeClaim, placements: Sequence[Placement]) -> NodeStatus | None:
     """Return the status if the node is still starting, is being tested, or is about to get a separated replica."""
-    if launch_error := cluster.launch_error(claim.name):
+    if launch_error := launch_error_message(cluster, claim.name):
         return NodeStatus(NodeState.STARTING, f"EC2 has rejected its launch: {launch_error}")
     state = NodeState.STAYS if claim.is_true("Initialized") else NodeState.STARTING
     if claim.is_test_node:

@@ -17,6 +17,7 @@ from agent.core.disruption.separation.reporting import separated_pods
 from agent.core.disruption_blockers.budget_tracker import BudgetTracker
 from agent.core.draining.hand_overs.released_pods import is_released, is_separating
 from agent.core.draining.memory_leaks import LEAK_BACKOFF, LIMIT_CODES, find_leaks, reason_with_leak_advice
+from agent.core.lifecycle.failed_launches import launch_error_message
 from agent.core.lifecycle.scheduler_disagreements.unbound_pods import scheduler_objections
 from agent.core.memory_usage.effective_requests import describe_effective_request, with_used_memory
 from agent.core.provisioning.limits import LimitTracker
@@ -157,7 +158,7 @@ def explain_pod(snapshot: Snapshot, plan: Plan, key: PodKey) -> PodExplanation |
         launch=launch,
         failure=failure,
         pools=pool_options,
-        launch_error=cluster.launch_error(placement.claim) if placement is not None else "",
+        launch_error=launch_error_message(cluster, placement.claim) if placement is not None else "",
         used_memory=describe_effective_request(pod),
     )
 

@@ -22,6 +22,7 @@ from agent.core.state.disruption_policies import POLICIES_BY_REASON, Urgency
 from agent.core.state.node_disruptions import read_disruption_reason
 from agent.model import names
 from agent.model.kubernetes import NodeClaim
+from agent.model.names import ClaimName
 
 MIN_SUCCESSFUL_UPTIME: Final = timedelta(minutes=5)
 """A node that was ready for this long counts as a successful launch, whatever happens to it later."""
@@ -124,3 +125,14 @@ def _was_ready_long_enough(cluster: ClusterState, claim: NodeClaim, ended_at: da
 def initialized_since(claim: NodeClaim) -> datetime | None:
     """Return when the NodeClaim's node was initialized, or None if it has not been."""
     return claim.changed_at("Initialized") if claim.is_true("Initialized") else None
+
+
+def launch_error_message(cluster: ClusterState, claim_name: str | None) -> str:
+    """Return EC2's last error message for a NodeClaim's launch, or "" if there is none or it has launched since."""
+    claim = cluster.claims_by_name.get(ClaimName(claim_name or ""))
+    if claim is None or claim.provider_id:
+        return ""
+    error = cluster.snapshot.in_process_state.launch_errors.get(claim.uid)
+    if error is None:
+        return ""
+    return error.message or error.code

@@ -48,7 +48,7 @@ def registration_step(cluster: ClusterState, claim: NodeClaim) -> ReconcileResul
             )
             return replace(step, notices=notices)
         return ReconcileResult(notices=notices, next_at=deadline)
-    if cluster.is_control_plane(node):  # Joinery launches only workers, so this node is an impostor too
+    if node.is_control_plane:  # Joinery launches only workers, so this node is an impostor too
         return ReconcileResult(notices=(*notices, _impostor_notice(claim, node)))
     if node.meta.deleted_at is not None:
         # It cannot be registered, because the API server accepts no new finalizer on an object that is being deleted.

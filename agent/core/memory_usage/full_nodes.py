@@ -46,7 +46,7 @@ def find_full_nodes(cluster: ClusterState) -> set[NodeName]:
     largest_excess_bytes = max((pod.unrequested_memory_bytes for pod in movable_pods), default=0)
 
     full_names = {node.name for node in cluster.snapshot.nodes if _is_full(cluster, node, largest_excess_bytes)}
-    control_plane_names = {node.name for node in cluster.snapshot.nodes if cluster.is_control_plane(node)}
+    control_plane_names = {node.name for node in cluster.snapshot.nodes if node.is_control_plane}
     return full_names - control_plane_names
 
 

@@ -12,6 +12,7 @@ from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import CordonReason, cordon_reason_of
+from agent.core.state.removals import pods_to_drain, workers_being_replaced
 from agent.core.state.replacement_progress import failed_replacements, is_disruption_cancelled
 from agent.model.kubernetes import Node, NodeClaim, Pod
 
@@ -54,7 +55,7 @@ def find_displaced_pods(cluster: ClusterState) -> tuple[Pod, ...]:
     """
     pods = []
     for node in _nodes_to_drain(cluster):
-        for pod in cluster.pods_to_drain(node.name):
+        for pod in pods_to_drain(cluster, node.name):
             if is_reschedulable(pod) and needs_replacement_capacity(cluster, pod):
                 pods.append(pod)
     for node in cluster.snapshot.nodes:
@@ -70,7 +71,7 @@ def _nodes_to_drain(cluster: ClusterState) -> list[Node]:
             node = cluster.node_of(claim)
             if node is not None:
                 nodes.append(node)
-    nodes += cluster.workers_being_replaced()
+    nodes += workers_being_replaced(cluster)
     # Some nodes are retained although their NodeClaim is deleted, for example because they have data.
     return [node for node in nodes if node.name not in cluster.removals.retained_nodes]
 

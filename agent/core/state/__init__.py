@@ -6,7 +6,7 @@ A snapshot is the state of the cluster and of EC2 at one instant, mostly as flat
 * Nodes: ``node_disruptions`` says why and by when a node is removed, ``cordon_annotations`` who cordoned it, and
   ``node_health`` whether it needs repair. ``disruption_policies`` and ``disruption_times`` serve the first.
   ``state_nodes`` pairs Nodes with NodeClaims, and ``replacement_progress`` says whether replacements are ready.
-  ``drained_workers`` says whether `joinery replace` has drained a node.
+  ``drained_workers`` says whether `joinery replace` has drained a node. ``removals`` lists the nodes being removed.
 * NodePools: ``pool_versions`` notices edits.
 * Data: ``local_data`` finds the data on nodes' disks, with ``volume_nodes``, ``host_path_directories`` and
   ``data_records``. ``local_volumes`` describes that data, and ``disposable_annotations`` says which may be lost.

@@ -13,6 +13,7 @@ from agent.core.scheduling.pod_classification import is_expendable
 from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import INTERRUPTED
+from agent.core.state.removals import all_disruptions, workers_being_replaced
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.commands import advise_editing_manifest
@@ -41,7 +42,7 @@ def find_waiting_worker_problems(cluster: ClusterState, plan: Plan) -> Iterator[
     Their pods are still running, so there is no pending pod that would reveal this.
     """
     worker_by_pod: dict[PodKey, str] = {}
-    for node in cluster.workers_being_replaced():
+    for node in workers_being_replaced(cluster):
         for pod in cluster.pods_by_node.get(node.name, ()):
             worker_by_pod[pod.key] = node.name
     if not worker_by_pod:
@@ -111,7 +112,7 @@ def find_interrupted_node_problems(cluster: ClusterState, plan: Plan) -> Iterato
 def _interrupted_node_names(cluster: ClusterState, plan: Plan) -> set[str]:
     """Return the nodes that EC2 is about to reclaim, including those whose drain only begins with this plan."""
     node_names: set[str] = set()
-    for disruption, node in cluster.disruptions():
+    for disruption, node in all_disruptions(cluster):
         claim = disruption.claim
         if disruption.reason.code == INTERRUPTED or (claim is not None and claim.interruption):
             node_names.add(node.name)

@@ -26,6 +26,7 @@ from agent.core.draining.workloads.workload_names import WorkloadName, workload_
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state import disruption_policies
 from agent.core.state.cluster import ClusterState, nodes_by_name
+from agent.core.state.removals import all_disruptions
 from agent.model import actions as a
 from agent.model import names, pod_changes
 from agent.model.actions import Action
@@ -261,7 +262,7 @@ def _pods_to_track(
     """Yield the UID and the current state of each pod that is being acted on, or whose node is being drained."""
     reasons_by_node: dict[str | None, Reason] = {}
     draining_nodes: set[str | None] = set()
-    for disruption, node in cluster.disruptions():
+    for disruption, node in all_disruptions(cluster):
         reason = disruption.reason
         if reason.code == disruption_policies.DELETED and disruption.claim is not None:
             reason = deletion_reasons.get(disruption.claim.name, reason)
@@ -306,7 +307,7 @@ def _dead_nodes(cluster: ClusterState) -> dict[str | None, datetime | None]:
     """
     dead_since: dict[str | None, datetime | None] = {}
     # Joinery learns of a lost instance from EC2 before Kubernetes marks its node NotReady.
-    for disruption, node in cluster.disruptions():
+    for disruption, node in all_disruptions(cluster):
         instance = cluster.instance_of_claim(disruption.claim) if disruption.claim is not None else None
         if instance is not None and instance.state != "running":
             dead_since[node.name] = disruption.drain_started_at

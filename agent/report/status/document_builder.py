@@ -28,12 +28,14 @@ from agent.core.disruption_blockers.candidates import finishing_reason
 from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED, next_budget_change
 from agent.core.draining.hand_overs.released_pods import is_released
 from agent.core.explanations.instances_without_pods import describe_test_node
+from agent.core.lifecycle.failed_launches import launch_error_message
 from agent.core.lifecycle.startup_durations import FIRST_POD, measure_startup
 from agent.core.provisioning.provisioning_request_status import request_progress
 from agent.core.scheduling.offerings import price_of
 from agent.core.scheduling.pod_classification import is_reschedulable, pods_launched_for
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import DELETED
+from agent.core.state.removals import all_disruptions, disruption_of
 from agent.core.state.replacement_progress import replacement_names_of
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode
@@ -243,7 +245,7 @@ def _remarks_by_node(cluster: ClusterState, plan: Plan) -> dict[str, str]:
 
 def _remarks_on_reserved_capacity(cluster: ClusterState, plan: Plan) -> dict[str, str]:
     """Return a remark, by node name, for each node that awaits a pod from a node which is being disrupted."""
-    disrupted_nodes = {node.name for _, node in cluster.disruptions()}
+    disrupted_nodes = {node.name for _, node in all_disruptions(cluster)}
     source_node_by_pod = {}
     for node_name in disrupted_nodes:
         for pod in cluster.pods_by_node.get(node_name, ()):
@@ -319,11 +321,11 @@ def _claim_row(
 def _claim_reason(cluster: ClusterState, claim: NodeClaim, phase: str, removal_reason: str, remark: str | None) -> str:
     """Return the text that explains a NodeClaim's row, or "" if there is nothing to say."""
     reason = removal_reason
-    disruption = cluster.disruption_of(claim)
+    disruption = disruption_of(cluster, claim)
     if not reason and disruption is not None:
         is_test_over = claim.is_test_node and disruption.reason.code == DELETED
         reason = "its test has ended" if is_test_over else disruption.reason.message
-    if phase == "Launching" and (error := cluster.launch_error(claim.name)):
+    if phase == "Launching" and (error := launch_error_message(cluster, claim.name)):
         reason = f"EC2 has rejected its launch: {error}"
     if phase == "Replacing":
         replacements = " and ".join(replacement_names_of(claim))

@@ -19,10 +19,12 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from agent.core.draining.workloads.workload_names import workload_name
+from agent.core.lifecycle.failed_launches import launch_error_message
 from agent.core.lifecycle.scheduler_disagreements.unbound_pods import scheduler_objections
 from agent.core.scheduling.pod_classification import find_preemptors, is_expendable, is_pending
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import why_replacement_needs_slot
+from agent.core.state.removals import all_disruptions
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Placement, Plan
@@ -181,7 +183,7 @@ def _state_on_new_node(decisions: _Decisions, placement: Placement) -> _PodState
     """Return the state of a pod whose node is only planned, or is a NodeClaim that takes no pods yet."""
     if placement.launch is not None:
         return _PodState("Launching", f"gets a new node: {decisions.launch_descriptions[placement.launch]}")
-    if error := decisions.cluster.launch_error(placement.claim):
+    if error := launch_error_message(decisions.cluster, placement.claim):
         return _PodState("Waiting", f"fits on {placement.claim}, whose launch EC2 has rejected: {error}")
     phase = decisions.phase_by_claim.get(placement.claim or "", "launching")
     return _PodState("Placed", f"fits on {placement.claim}, which is {phase}")
@@ -208,7 +210,7 @@ def _awaited_drain_message(cluster: ClusterState, pod: Pod, failure: SchedulingF
 
 def _drains_before_launch(cluster: ClusterState) -> list[_DrainBeforeLaunch]:
     drains = []
-    for disruption, node in cluster.disruptions():
+    for disruption, node in all_disruptions(cluster):
         claim = disruption.claim
         if claim is None or claim.pool is None or disruption.drain_started_at is None:
             continue

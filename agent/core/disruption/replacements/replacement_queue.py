@@ -22,6 +22,7 @@ from agent.core.disruption_blockers.shortened_drains import drain_deadline
 from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import NodeDisruption
+from agent.core.state.removals import disruption_of
 from agent.core.state.replacement_progress import (
     is_disruption_cancelled,
     is_ready_to_take_over,
@@ -58,7 +59,7 @@ def continue_disruptions(cluster: ClusterState) -> ReplacementProgress:
     failed: list[tuple[NodeClaim, Node]] = []
     replaced: list[_ReplacedNode] = []
     for claim, node in _nodes_to_examine(cluster):
-        disruption = cluster.disruption_of(claim)
+        disruption = disruption_of(cluster, claim)
         must_cancel = is_disruption_cancelled(cluster, claim)
         if must_cancel and disruption is None:
             # A crash came between tainting the node and recording the disruption on its NodeClaim.

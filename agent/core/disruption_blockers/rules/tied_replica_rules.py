@@ -25,6 +25,7 @@ from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.eviction_rules import find_pdbs_of, find_violated_pdb, pods_counted_by_pdbs
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.state.cluster import ClusterState
+from agent.core.state.removals import all_disruptions
 from agent.model.kubernetes import Pod
 
 
@@ -94,7 +95,7 @@ def _returning_neighbors(cluster: ClusterState, candidates: Iterable[Candidate])
 def _returning_pods_on_draining_nodes(cluster: ClusterState) -> dict[str, list[Pod]]:
     """Return the returning pods on the nodes that are being removed, by the key of their PDB."""
     returning_pods = []
-    for _disruption, node in cluster.disruptions():
+    for _disruption, node in all_disruptions(cluster):
         for pod in cluster.pods_by_node.get(node.name, ()):
             if tolerates_drain_taint(pod) and is_reschedulable(pod):
                 returning_pods.append(pod)

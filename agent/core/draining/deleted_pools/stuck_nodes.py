@@ -19,6 +19,7 @@ from agent.core.draining.drain_state import Drain, wait_timeout
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import POOL_DELETED
+from agent.core.state.removals import all_disruptions
 from agent.model import names
 from agent.model.commands import delete_node_command
 from agent.model.kubernetes import NodeClaim
@@ -81,7 +82,7 @@ def nodes_that_cannot_drain(cluster: ClusterState, failures: Iterable[Scheduling
     """
     unschedulable_pods = {failure.pod for failure in failures}
     blocked_nodes: dict[str, BlockedNode] = {}
-    for disruption, node in cluster.disruptions():
+    for disruption, node in all_disruptions(cluster):
         if disruption.claim is None or not waits_for_capacity(disruption):
             continue
         for pod in cluster.pods_by_node.get(node.name, ()):

@@ -26,6 +26,7 @@ from agent.core.scheduling.pod_classification import is_active
 from agent.core.scheduling.unrepeatable_work import arrived_after_finishing_taint, must_finish
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import NodeDisruption
+from agent.core.state.removals import pods_to_drain
 from agent.model.kubernetes import Node, Pod, PodDisruptionBudget
 
 
@@ -59,7 +60,7 @@ def unfinished_work(cluster: ClusterState, disruption: NodeDisruption, node: Nod
     """Return the pods that may finish their work on the node, instead of being evicted."""
     if disruption.skips_graceful_drain:
         return []  # the node is dead, so nothing can finish there
-    work = [pod for pod in cluster.pods_to_drain(node.name) if must_finish(cluster.snapshot, pod)]
+    work = [pod for pod in pods_to_drain(cluster, node.name) if must_finish(cluster.snapshot, pod)]
     if disruption.is_consolidation_without_deadline:
         return work  # consolidation never interrupts work
     if disruption.is_reclaimed and disruption.deadline is not None:
@@ -80,7 +81,7 @@ def pods_to_wait_for(
 
     ``finishing_pods``, such as those of Jobs, are waited for even if they could stop with the instance.
     """
-    pods = [pod for pod in cluster.pods_to_drain(node.name) if must_stop_before_termination(pod, cluster.snapshot.now)]
+    pods = [pod for pod in pods_to_drain(cluster, node.name) if must_stop_before_termination(pod, cluster.snapshot.now)]
     returning_pods = [pod for pod in pods if _would_return(disruption, pod)]
     return [pod for pod in pods if pod in finishing_pods or _is_awaited(cluster, disruption, pod, returning_pods)]
 

@@ -24,6 +24,7 @@ from agent.core.draining.hand_overs.released_pods import (
 from agent.core.draining.hand_overs.separation_waits import active_pods_of, separation_wait
 from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.cluster import ClusterState
+from agent.core.state.removals import all_disruptions
 from agent.model.actions import DeletePod, ReturnPod
 from agent.model.kubernetes import Pod, Workload
 from agent.model.reasons import Reason
@@ -32,7 +33,7 @@ from agent.model.reasons import Reason
 def end_releases(cluster: ClusterState) -> tuple[ReturnPod | DeletePod, ...]:
     """Return the actions that end finished separations, and hand-overs on nodes that are no longer drained."""
     draining_nodes = {
-        node.name for disruption, node in cluster.disruptions() if disruption.drain_started_at is not None
+        node.name for disruption, node in all_disruptions(cluster) if disruption.drain_started_at is not None
     }
     draining_nodes -= (
         cluster.removals.retained_nodes

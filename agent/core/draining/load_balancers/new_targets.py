@@ -41,7 +41,7 @@ def first_target_expected_at(cluster: ClusterState) -> datetime | None:
     for state_node in state_nodes_of(cluster):
         node = state_node.node
         claim = state_node.claim
-        if node is None or node.name in out_of_service or cluster.is_control_plane(node):
+        if node is None or node.name in out_of_service or node.is_control_plane:
             continue
         ready_at = claim.changed_at("Initialized") if claim is not None else node.ready_since
         # Without a time to count from, there is no timer to wait for.

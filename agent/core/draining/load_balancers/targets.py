@@ -19,6 +19,7 @@ from agent.core.draining.drain_state import Drain
 from agent.core.draining.workloads.service_endpoints import has_node_ports
 from agent.core.state.cluster import ClusterState
 from agent.core.state.node_disruptions import NodeDisruption
+from agent.core.state.removals import all_disruptions
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim
 from agent.model.target_groups import TargetGroup, group_name, target_groups_in
@@ -133,7 +134,9 @@ def nodes_out_of_service(cluster: ClusterState) -> set[str]:
 def draining_nodes(cluster: ClusterState) -> dict[str, NodeDisruption]:
     """Return the disruptions of the nodes whose drain has begun, by node name."""
     return {
-        node.name: disruption for disruption, node in cluster.disruptions() if disruption.drain_started_at is not None
+        node.name: disruption
+        for disruption, node in all_disruptions(cluster)
+        if disruption.drain_started_at is not None
     }
 
 

@@ -7,6 +7,7 @@ from agent.core.draining.hand_overs.released_pods import released_predecessor
 from agent.core.draining.undoable_deletions import can_undo_deletion
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.state.cluster import ClusterState
+from agent.core.state.removals import workers_being_replaced
 from agent.model import names
 from agent.model.commands import annotate, delete_node_command, delete_pod
 from agent.model.kubernetes import NodeClaim, Pod
@@ -16,7 +17,7 @@ from agent.model.messages.quoting import shell_quote
 def rollback_advice(cluster: ClusterState, replacement: Pod) -> list[str]:
     """Return how to bring the pod back to its old node, or nothing if that is gone."""
     node_name = _old_node_name(cluster, replacement)
-    if any(node.name == node_name for node in cluster.workers_being_replaced()):
+    if any(node.name == node_name for node in workers_being_replaced(cluster)):
         keep_node = f"to roll back, keep its old node: `joinery replace --undo {shell_quote(node_name)}`"
         return [keep_node, *_reschedule_advice(replacement), *_stop_old_pod_advice(cluster, replacement)]
 

@@ -20,6 +20,7 @@ from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import is_cordoned_by_other
+from agent.core.state.removals import disruption_of
 from agent.model import names
 from agent.model.actions import Action, RelabelNode, StampClaim, object_ref
 from agent.model.commands import annotate
@@ -89,7 +90,7 @@ class _NodeWithClaim(NamedTuple):
     def may_keep(self) -> bool:
         if is_cordoned_by_other(self.node, self.claim):
             return False
-        disruption = self.cluster.disruption_of(self.claim)
+        disruption = disruption_of(self.cluster, self.claim)
         if disruption is None:
             return not self.node.unschedulable
         is_ordered_by_user = disruption.may_leave_pods_pending

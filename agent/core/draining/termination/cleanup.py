@@ -19,6 +19,7 @@ from agent.core.draining.workloads.volume_attachments import (
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
+from agent.core.state.removals import disruption_of
 from agent.model import names
 from agent.model.actions import (
     Action,
@@ -118,7 +119,7 @@ def _delete_tolerant_pods(
     volume is detached until it runs again.
     """
     reason = Reason("InstanceGone", f"the instance of node {node.name} is gone")
-    disruption = cluster.disruption_of(claim)
+    disruption = disruption_of(cluster, claim)
     deletions: list[Action] = []
     for pod in tolerant_pods:
         if is_active(pod) and not pod.is_tied_to_node and not arrived_during_drain(disruption, pod):
@@ -132,7 +133,7 @@ def _shutdown_conditions(cluster: ClusterState, claim: NodeClaim, node: Node | N
     The conditions are written this late so that they cannot delay the termination.
     """
     actions: list[Action] = []
-    if node is None or not pods_to_wait_for(cluster, node, (), cluster.disruption_of(claim)):
+    if node is None or not pods_to_wait_for(cluster, node, (), disruption_of(cluster, claim)):
         actions += set_condition(claim, "Drained", "True")
     attachments = pending_detachments(cluster, node, unfinished_pods_on(cluster, node)) if node is not None else ()
     actions += set_volumes_detached(claim, attachments, cluster.snapshot.now)

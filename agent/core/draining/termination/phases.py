@@ -20,6 +20,7 @@ from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.cluster import ClusterState
 from agent.core.state.data_records import recorded_data
 from agent.core.state.disruption_policies import POOL_DELETED
+from agent.core.state.removals import disruption_of
 from agent.model import names
 from agent.model.ec2 import Instance
 from agent.model.kubernetes import Node, NodeClaim
@@ -67,7 +68,7 @@ def next_step(cluster: ClusterState, claim: NodeClaim, drains: DrainPlanner | No
 def _worker_node(cluster: ClusterState, claim: NodeClaim) -> Node | None:
     """Return the NodeClaim's node, or None if it has none or that is a control-plane node, which is never touched."""
     node = cluster.node_of(claim)
-    return None if node is None or cluster.is_control_plane(node) else node
+    return None if node is None or node.is_control_plane else node
 
 
 def is_surely_absent(cluster: ClusterState, claim: NodeClaim) -> bool:
@@ -95,6 +96,6 @@ def _may_have_unchecked_data(cluster: ClusterState, claim: NodeClaim, instance: 
         return True
     # An adopted instance with data may not have rejoined yet. The user may delete it, but the garbage collector, which
     # deletes the NodeClaims of a deleted NodePool, may not.
-    disruption = cluster.disruption_of(claim)
+    disruption = disruption_of(cluster, claim)
     is_garbage_collected = disruption is not None and disruption.reason.code == POOL_DELETED
     return is_garbage_collected and not claim.node_name and bool(recorded_data(claim))

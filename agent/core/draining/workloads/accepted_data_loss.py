@@ -8,6 +8,7 @@ Together, the deletion and the annotation override every protection of the node'
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disposable_annotations import is_annotated_disposable
 from agent.core.state.disruption_policies import DELETED
+from agent.core.state.removals import disruption_of
 from agent.model.kubernetes import Node, NodeClaim
 
 
@@ -16,7 +17,7 @@ def is_deleted_by_user(cluster: ClusterState, claim: NodeClaim, node: Node) -> b
 
     It does not count if Joinery deleted the NodeClaim, or if the garbage collector did so along with its NodePool.
     """
-    disruption = cluster.disruption_of(claim)
+    disruption = disruption_of(cluster, claim)
     is_claim_deleted_by_user = disruption is not None and disruption.reason.code == DELETED
     return node.meta.deleted_at is not None or is_claim_deleted_by_user
 

@@ -20,6 +20,7 @@ from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
+from agent.core.state.removals import all_disruptions
 from agent.model.inputs.stored_state import MovePeriod
 from agent.model.kubernetes import Pod
 
@@ -43,7 +44,7 @@ def _is_replaced_once_gone(cluster: ClusterState, pod: Pod) -> bool:
 
 
 def _nodes_not_being_removed(cluster: ClusterState) -> set[str]:
-    being_removed = {node.name for _disruption, node in cluster.disruptions()}
+    being_removed = {node.name for _disruption, node in all_disruptions(cluster)}
     return {node.name for node in cluster.snapshot.nodes if node.name not in being_removed}
 
 

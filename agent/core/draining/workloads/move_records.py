@@ -21,6 +21,7 @@ from agent.core.scheduling.displaced_pods import needs_replacement_capacity, sta
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_times import parse_time_annotation
+from agent.core.state.removals import all_disruptions, pods_to_drain
 from agent.model import names
 from agent.model.inputs.stored_state import MovePeriod, ReplicasBeforeDrain
 from agent.model.kubernetes import Pod
@@ -33,9 +34,9 @@ _KINDS_WITH_KNOWN_COUNT: Final = frozenset({"ReplicaSet", "StatefulSet"})
 
 def pods_being_moved(cluster: ClusterState) -> Iterator[tuple[Pod, datetime]]:
     """Yield the pods that Joinery is moving off their nodes, each with the time at which that began."""
-    for disruption, node in cluster.disruptions():
+    for disruption, node in all_disruptions(cluster):
         if disruption.drain_started_at is not None:
-            for pod in cluster.pods_to_drain(node.name):
+            for pod in pods_to_drain(cluster, node.name):
                 yield pod, disruption.drain_started_at
 
     # Before a drain, Joinery may cordon a node so that a database operator moves its primary away. The standbys on that

@@ -72,17 +72,17 @@ def _find_targets(
 ) -> dict[NodeName, _Target]:
     """Return the new nodes and the remaining schedulable ones, by name."""
     targets = [
-        _as_target(cluster, node_for_launch(launch), launch.instance_type, launch.draft.pool)
+        _as_target(node_for_launch(launch), launch.instance_type, launch.draft.pool)
         for launch in forecast.launches
     ]
     for node in cluster.snapshot.nodes:
         if node.name not in removed_nodes and not node.unschedulable and node.ready == "True":
-            targets.append(_as_target(cluster, node, instance_type_of(cluster.snapshot, node), launched_by=None))
+            targets.append(_as_target(node, instance_type_of(cluster.snapshot, node), launched_by=None))
     return {target.node.name: target for target in targets}
 
 
-def _as_target(cluster: ClusterState, node: Node, instance_type: str, launched_by: PoolName | None) -> _Target:
-    is_t2_worker = bool(t2_baseline_percent(instance_type)) and not cluster.is_control_plane(node)
+def _as_target(node: Node, instance_type: str, launched_by: PoolName | None) -> _Target:
+    is_t2_worker = bool(t2_baseline_percent(instance_type)) and not node.is_control_plane
     return _Target(node, launched_by, _sustained_milli(node, instance_type), is_t2_worker)
 
 

@@ -67,7 +67,7 @@ def why_never_removable(cluster: ClusterState, node: Node, facts: FixedWorkerFac
     Only the first reason is returned. ``cost_reduction_steps`` can lift ``TRAFFIC`` and ``UNTAINTED_CONTROL_PLANE``,
     so if those were checked earlier, they would hide data or a pod that cannot move.
     """
-    if cluster.is_control_plane(node):
+    if node.is_control_plane:
         return KeepCause.CONTROL_PLANE, "it is a control plane node"
     if is_drained_fixed_worker(node):
         return KeepCause.ALREADY_DRAINED, "it is already drained, and only its instance remains to be terminated"
@@ -95,7 +95,7 @@ def why_never_removable(cluster: ClusterState, node: Node, facts: FixedWorkerFac
 
 def untainted_control_planes(cluster: ClusterState) -> list[Node]:
     """Return the control-plane nodes that accept pods without any toleration."""
-    nodes = filter(cluster.is_control_plane, cluster.snapshot.nodes)
+    nodes = (node for node in cluster.snapshot.nodes if node.is_control_plane)
     return [node for node in nodes if not node.unschedulable and tolerates((), node.taints)]
 
 

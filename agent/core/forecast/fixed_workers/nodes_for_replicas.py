@@ -80,7 +80,7 @@ def _separable_replicas(cluster: ClusterState, owner_uids: list[str]) -> Iterato
     """
     for owner_uid in owner_uids:
         replicas = colocated_replicas(cluster, owner_uid)
-        if replicas is None or cluster.is_control_plane(replicas.node):
+        if replicas is None or replicas.node.is_control_plane:
             continue
         if not is_downtime_allowed(cluster, replicas) and not workload_blocker(cluster, replicas):
             yield replicas

@@ -37,7 +37,7 @@ def instance_warnings(
     # A message names only the first pod, so put those with most to lose first: pods with PVCs, then StatefulSets.
     pods = sorted(moving_pods, key=lambda pod: (not pod.claims, pod.owner_kind != "StatefulSet", pod.key))
     # Control-plane nodes are left out, because CoreDNS fits on all of them. Applications there get another warning.
-    workers = (node for node in snapshot.nodes if not cluster.is_control_plane(node))
+    workers = (node for node in snapshot.nodes if not node.is_control_plane)
     remaining_workers = [node for node in workers if node.name not in removed_nodes and not node.unschedulable]
     spot_node_names = {node.name for node in snapshot.nodes if _is_spot(snapshot, node)}
 

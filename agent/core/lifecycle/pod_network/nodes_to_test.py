@@ -93,7 +93,7 @@ def _workers(cluster: ClusterState) -> list[Node]:
     for node in cluster.snapshot.nodes:
         claim = cluster.claim_of(node.name)
         if claim is None:
-            is_in_service = not cluster.is_control_plane(node)
+            is_in_service = not node.is_control_plane
         else:
             # A test node, as of `joinery try`, may be broken, and is deleted within seconds. A node that EC2 is
             # reclaiming may run the cluster's DNS. Once that is evicted, the probe fails everywhere, and the

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from agent.core.forecast.fixed_workers.replacement_forecast import forecast_replacement
 from agent.core.state.cluster import ClusterState
+from agent.core.state.removals import workers_being_replaced
 from agent.migration.worker_removal_warnings import find_removal_warnings
 from agent.model import names
 from agent.model.inputs.stored_state import StateConfigMap
@@ -62,7 +63,7 @@ def test_pods_without_a_controller_or_protected_from_eviction_are_listed():
 def test_forecast_does_not_modify_the_snapshot():
     world = snapshot(nodes=(old("old-1"),), pods=(pod("web", node="old-1"),))
     forecast_replacement(world, {"old-1"})
-    assert not ClusterState.of(world).workers_being_replaced()
+    assert not workers_being_replaced(ClusterState.of(world))
 
 
 def test_pod_that_needs_a_new_node_is_unschedulable_while_ec2_cannot_be_read():
