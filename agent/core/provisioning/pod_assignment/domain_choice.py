@@ -45,14 +45,13 @@ def _place_in_best_domains(turn: GroupTurn, candidates: Sequence[CandidateDomain
     placer = turn.placer
     rules = turn.rules
     while placer.waiting[turn.group_index]:
-        waived = rules.waived_selectors()
+        thresholds = rules.thresholds()
+        waived = thresholds.waived_selectors
         host_rule = without_affinity(turn.host_rule, waived)
-        global_minimums = rules.global_minimums()
         usable = [
             domain
             for domain in candidates
-            if rules.allows(domain.values, global_minimums, waived)
-            and domain.advance_to_capacity(turn.group, host_rule)
+            if rules.allows(domain.values, thresholds) and domain.advance_to_capacity(turn.group, host_rule)
         ]
         if not usable:
             return

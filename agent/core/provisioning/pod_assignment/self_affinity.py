@@ -98,13 +98,12 @@ def _shared_node_options(
     """Return the nodes that can take at least one of the group's pods, existing or new."""
     group = turn.group
     rules = turn.rules
-    waived = rules.waived_selectors()
-    global_minimums = rules.global_minimums()
+    thresholds = rules.thresholds()
     waiting_count = turn.waiting_count
 
     options = []
     for domain in candidates:
-        if not rules.allows(domain.values, global_minimums, waived):
+        if not rules.allows(domain.values, thresholds):
             continue
         for node in reversed(domain.nodes):
             options.append(_SharedNodeOption(node.count_fitting(group, host_rule, waiting_count), domain, node))
@@ -125,7 +124,7 @@ def _count_placeable_pods(
     # The pods are counted on trial, and subtracted again at the end.
     pod_count = 1
     add_to_counts(counters, 1)
-    while pod_count < max_pods and rules.allows(values, rules.global_minimums(), rules.waived_selectors()):
+    while pod_count < max_pods and rules.allows(values, rules.thresholds()):
         add_to_counts(counters, 1)
         pod_count += 1
     add_to_counts(counters, -pod_count)

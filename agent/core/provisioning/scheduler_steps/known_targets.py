@@ -11,6 +11,7 @@ from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.existing_nodes.node import ExistingNode, NodeStage
 from agent.core.scheduling.hostname_constraints import NO_HOST_RULE
 from agent.core.scheduling.input_and_result import SchedulingResult
+from agent.core.scheduling.topology.rules import Thresholds
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 
@@ -95,7 +96,7 @@ def _place_on_replacement_nodes(placer: PodPlacer, moving_pods: Collection[PodKe
             if not node.count_fitting(group, group.host_rules[level], 1):
                 continue
             node_domain = tuple(map(node.domain, rules.keys))
-            if rules.allows(node_domain, rules.global_minimums(), frozenset()):
+            if rules.allows(node_domain, Thresholds(rules.global_minimums(), waived_selectors=frozenset())):
                 placer.place_pod(group_index, node, key)
 
 

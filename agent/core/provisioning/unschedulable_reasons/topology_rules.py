@@ -63,8 +63,8 @@ def explain_topology_failure(
             "topologySpreadConstraints"
         )
 
-    min_pod_counts = rules.global_minimums()
-    if any(rules.allows(location, min_pod_counts, waived_selectors) for location in locations):
+    thresholds = rules.thresholds()
+    if any(rules.allows(location, thresholds) for location in locations):
         return None
     return _BrokenRules(group, rules, placer.topology, selectors, locations).describe()
 
@@ -112,7 +112,7 @@ class _BrokenRules(msgspec.Struct, frozen=True):
             for key in term.keys:
                 if key == names.HOSTNAME or term.selector in waived_selectors:
                     continue
-                pod_counts = self.topology.pods_selected_by(key, term.selector).domains
+                pod_counts = self.topology.pods_selected_by(key, term.selector).counts
                 domains = self._reachable_domains(key)
                 empty_domains = {domain for domain in domains if not pod_counts.get(domain)}
                 selector_text = self.selectors.describe(term.selector)
@@ -127,7 +127,7 @@ class _BrokenRules(msgspec.Struct, frozen=True):
             if term.key == names.HOSTNAME:
                 continue
             if domains := self._occupied_domains(
-                term.key, self.topology.pods_selected_by(term.key, term.selector).domains
+                term.key, self.topology.pods_selected_by(term.key, term.selector).counts
             ):
                 selector_text = self.selectors.describe(term.selector)
                 yield (
@@ -137,7 +137,7 @@ class _BrokenRules(msgspec.Struct, frozen=True):
 
     def _anti_affinities_of_others(self) -> Iterator[str]:
         for key, selector in self.topology.terms_selecting(self.group.rules):
-            if domains := self._occupied_domains(key, self.topology.pods_repelling(key, selector).domains):
+            if domains := self._occupied_domains(key, self.topology.pods_repelling(key, selector).counts):
                 yield (
                     f"the podAntiAffinity of other pods (topologyKey {key}) keeps this pod out of "
                     f"{_join_domains(domains)}"
@@ -154,13 +154,13 @@ class _BrokenRules(msgspec.Struct, frozen=True):
 
 def _describe_exceeded_skew(rule: SpreadRule, domain: str) -> str | None:
     """Return a message if one more pod in the domain would exceed the spread constraint's maxSkew."""
-    pod_counts = rule.counts.domains
+    pod_counts = rule.table.counts
     new_count = pod_counts.get(domain, 0) + rule.self_match  # 1 if the constraint selects the pod itself, or else 0
-    global_minimum = rule.counts.global_minimum(rule.min_domains)
+    global_minimum = rule.table.global_minimum(rule.min_domains)
     if new_count - global_minimum <= rule.max_skew:
         return None
 
-    prefix = f"topology spread on {rule.counts.key} with maxSkew {rule.max_skew}: {domain} would have {new_count}"
+    prefix = f"topology spread on {rule.table.key} with maxSkew {rule.max_skew}: {domain} would have {new_count}"
     if len(pod_counts) < rule.min_domains:
         # With fewer domains than minDomains, Kubernetes takes the minimum to be 0.
         return f"{prefix}, and there are {len(pod_counts)} domains of the {rule.min_domains} that minDomains requires"

@@ -1,10 +1,11 @@
 """Decides in which topology domains, such as zones, spread, affinity and anti-affinity allow one more pod.
 
-``TopologyRules`` refers to the shared tables of pod counts that concern one group of equal pods. To place a pod, the
-caller:
+A *table* has ``counts``, a mutable map from domain to pod count. All groups of equal pods share the tables, which are
+compared by identity. ``TopologyRules`` refers to those that concern one group. To place a pod, the caller:
 
-1. asks ``TopologyRules.allows`` about the domains of a candidate node,
-2. passes ``TopologyRules.entries`` to ``add_to_counts``, which updates the shared tables for all groups.
+1. gets the current ``thresholds``,
+2. asks ``allows`` about the domains of each candidate node,
+3. passes the chosen node's ``entries`` to ``tables.add_to_counts``. That makes the thresholds stale.
 
 A *selector* is the number that stands for a pod selector (see ``selectors``). A *level* is a pod's required constraints
 plus some of its preferences (see ``preference_relaxation``). Rules about the hostname are in ``hostname_constraints``.
@@ -13,13 +14,14 @@ The rules follow the Kubernetes documentation, and kube-scheduler where that is 
 affinity only if all terms select it, and the first pod of a group with an affinity to itself may go anywhere.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple
 
 import msgspec
 
 from agent.core.scheduling.equivalent_pods import PodRules
 from agent.core.scheduling.preference_relaxation import PreferenceLevel
-from agent.core.scheduling.topology.spread_counts import DomainCounts, SpreadCounts
+from agent.core.scheduling.topology.spread_counts import SpreadCounts
 from agent.core.scheduling.topology.tables import ALL_NODES, PodCounts, TableEntry, Topology
 from agent.model import names
 
@@ -32,7 +34,7 @@ class SpreadRule(msgspec.Struct, frozen=True):
 
     key_index: int
     """The index of its topology key in ``TopologyRules.keys``."""
-    counts: SpreadCounts
+    table: SpreadCounts
     self_match: int
     """1 if the constraint selects these pods themselves, else 0. This is kube-scheduler's selfMatchNum."""
     max_skew: int
@@ -45,15 +47,29 @@ class AffinityRule(msgspec.Struct, frozen=True):
 
     key_index: int | None
     """The index of its topology key in ``TopologyRules.keys``, or None for the hostname."""
-    domains: DomainCounts
+    table: PodCounts
     selector: int
 
 
-class IndexedCounts(msgspec.Struct, frozen=True):
-    """A table for affinity or anti-affinity, with the index of its topology key in ``TopologyRules.keys``."""
+class KeyedTable[Table](msgspec.Struct, frozen=True):
+    """A table, with the index of its topology key in ``TopologyRules.keys``."""
 
     key_index: int
-    counts: PodCounts
+    table: Table
+
+
+class Thresholds(msgspec.Struct, frozen=True):
+    """What ``TopologyRules.allows`` needs from whole tables. It serves for all nodes, until a count changes."""
+
+    global_minimums: list[int]
+    waived_selectors: frozenset[int]
+
+
+class Crowding(NamedTuple):
+    """How crowded a node's domains are for one more pod. Lower is better."""
+
+    violated_spreads: int
+    matching_pods: int
 
 
 class TopologyRules(msgspec.Struct, frozen=True):
@@ -69,14 +85,14 @@ class TopologyRules(msgspec.Struct, frozen=True):
     spread: tuple[SpreadRule, ...]
     """The pods' own spread constraints."""
     affinity: tuple[AffinityRule, ...]
-    avoided_tables: tuple[IndexedCounts, ...]
+    avoided_tables: tuple[KeyedTable[PodCounts], ...]
     """The tables of the pods with which these pods must not share a domain."""
-    counting_tables: tuple[IndexedCounts, ...]
+    counting_tables: tuple[KeyedTable[PodCounts], ...]
     """The affinity and anti-affinity tables that count these pods once they are placed."""
     counting_hostname_tables: tuple[PodCounts, ...]
     """The same for the hostname, where the only domain is ``ALL_NODES``."""
-    counting_spreads: tuple[tuple[int, SpreadCounts], ...]
-    """The key index and table of each spread constraint that counts these pods, including other pods' constraints."""
+    counting_spreads: tuple[KeyedTable[SpreadCounts], ...]
+    """The table of each spread constraint that counts these pods, including other pods' constraints."""
 
     @classmethod
     def of(cls, pod_rules: PodRules, level_index: int, topology: Topology) -> TopologyRules:
@@ -97,7 +113,7 @@ class TopologyRules(msgspec.Struct, frozen=True):
                 for selector in sorted(pod_rules.matching_selectors & topology.hostname_selectors)
             ),
             counting_spreads=tuple(
-                (index_by_key[spread.key], spread) for spread in topology.spreads_counting(pod_rules)
+                KeyedTable(index_by_key[spread.key], spread) for spread in topology.spreads_counting(pod_rules)
             ),
         )
 
@@ -106,8 +122,8 @@ class TopologyRules(msgspec.Struct, frozen=True):
         """Whether these pods can be placed in bulk, because placing one never changes where the next may go."""
         if self.counting_spreads:
             return False
-        counting = {table.counts for table in self.counting_tables}
-        return not any(table.counts in counting for table in self.avoided_tables)
+        counting = {keyed.table for keyed in self.counting_tables}
+        return not any(keyed.table in counting for keyed in self.avoided_tables)
 
     def waived_selectors(self) -> frozenset[int]:
         """Return the selectors of the affinity terms that the next pod does not have to meet.
@@ -118,58 +134,63 @@ class TopologyRules(msgspec.Struct, frozen=True):
         if not self.affinity:
             return frozenset()
         selectors = {rule.selector for rule in self.affinity}
-        selectors_with_pods = {rule.selector for rule in self.affinity if any(rule.domains.values())}
+        selectors_with_pods = {rule.selector for rule in self.affinity if any(rule.table.counts.values())}
         return frozenset((selectors & self.pod_rules.matching_selectors) - selectors_with_pods)
 
     def global_minimums(self) -> list[int]:
         """Return the pod count of the emptiest domain, for each of the pods' own spread constraints."""
-        return [rule.counts.global_minimum(rule.min_domains) for rule in self.spread]
+        return [rule.table.global_minimum(rule.min_domains) for rule in self.spread]
 
-    def allows(self, node_domains: NodeDomains, min_counts: Sequence[int], waived_selectors: frozenset[int]) -> bool:
-        """Return whether spread, affinity and anti-affinity allow one more of these pods on a node in these domains.
+    def thresholds(self) -> Thresholds:
+        return Thresholds(self.global_minimums(), self.waived_selectors())
 
-        ``min_counts`` is the result of ``global_minimums``, and ``waived_selectors`` of the method of that name. They
-        are passed in so that the caller can compute them once for many nodes.
+    def allows(self, node_domains: NodeDomains, thresholds: Thresholds) -> bool:
+        """Return whether one more of these pods may run on a node in these domains.
+
+        Spread and affinity reject a node that lacks their topology key. Anti-affinity does not.
         """
-        for spread, min_count in zip(self.spread, min_counts, strict=True):
-            domain = node_domains[spread.key_index]
-            if domain is None:
-                return False
+        return (
+            (not self.spread or self._meets_spread(node_domains, thresholds))
+            and (not self.affinity or self._meets_affinity(node_domains, thresholds))
+            and (not self.avoided_tables or self._meets_anti_affinity(node_domains))
+        )
+
+    def _meets_spread(self, node_domains: NodeDomains, thresholds: Thresholds) -> bool:
+        for rule, global_minimum in zip(self.spread, thresholds.global_minimums, strict=True):
+            domain = node_domains[rule.key_index]
             # With counts of {a: 2, b: 1}, a matching pod has a skew of 2 in a, and of 1 in b.
-            skew = spread.counts.domains.get(domain, 0) + spread.self_match - min_count
-            if skew > spread.max_skew:
+            if domain is None or rule.table.counts.get(domain, 0) + rule.self_match - global_minimum > rule.max_skew:
                 return False
+        return True
 
-        for affinity in self.affinity:
-            if affinity.key_index is None:  # checked by ``hostname_constraints``
+    def _meets_affinity(self, node_domains: NodeDomains, thresholds: Thresholds) -> bool:
+        for rule in self.affinity:
+            if rule.key_index is None:  # checked by ``hostname_constraints``
                 continue
-            domain = node_domains[affinity.key_index]
+            domain = node_domains[rule.key_index]
             if domain is None:
                 return False
-            if affinity.selector not in waived_selectors and not affinity.domains.get(domain):
+            if rule.selector not in thresholds.waived_selectors and not rule.table.counts.get(domain):
                 return False
+        return True
 
-        # A node that lacks the topology key counts like one on which that label is empty.
-        return not any(table.counts.domains.get(node_domains[table.key_index] or "") for table in self.avoided_tables)
+    def _meets_anti_affinity(self, node_domains: NodeDomains) -> bool:
+        return not any(_pods_in(keyed.table, node_domains[keyed.key_index]) for keyed in self.avoided_tables)
 
-    def crowding(self, node_domains: NodeDomains) -> tuple[int, int]:
-        """Measure how crowded these domains are for one more of these pods, in order to rank them. Lower is better.
+    def crowding(self, node_domains: NodeDomains) -> Crowding:
+        """Measure these domains in order to rank them. Unlike ``allows``, this forbids nothing.
 
-        Unlike ``allows``, this forbids nothing. It considers all spread constraints that count the pod, including
-        those of other pods, and ignores minDomains.
-
-        Returns:
-            The number of constraints that the pod would violate, and the number of matching pods already there.
+        It considers all spread constraints that count the pod, including those of other pods, and ignores minDomains.
         """
         violations = 0
         matching_pods = 0
-        for index, spread in self.counting_spreads:
-            count = spread.domains.get(node_domains[index] or "", 0)
+        for keyed in self.counting_spreads:
+            count = _pods_in(keyed.table, node_domains[keyed.key_index])
             matching_pods += count
-            skew = count + 1 - spread.global_minimum(min_domains=0)
-            if skew > spread.max_skew:
+            skew = count + 1 - keyed.table.global_minimum(min_domains=0)
+            if skew > keyed.table.max_skew:
                 violations += 1
-        return violations, matching_pods
+        return Crowding(violations, matching_pods)
 
     def entries(
         self, node_domains: NodeDomains, includes_node: Callable[[SpreadCounts], bool]
@@ -178,19 +199,28 @@ class TopologyRules(msgspec.Struct, frozen=True):
 
         ``includes_node`` returns whether the filter of a spread table includes the pod's node.
         """
-        entries = [(counts.domains, ALL_NODES) for counts in self.counting_hostname_tables]
-        for table in self.counting_tables:
-            if (domain := node_domains[table.key_index]) is not None:
-                entries.append((table.counts.domains, domain))
-        for index, spread in self.counting_spreads:
-            if includes_node(spread) and (domain := node_domains[index]) is not None:
-                entries.append((spread.domains, domain))
+        entries = [(table.counts, ALL_NODES) for table in self.counting_hostname_tables]
+        for keyed in self.counting_tables:
+            if (domain := node_domains[keyed.key_index]) is not None:
+                entries.append((keyed.table.counts, domain))
+        for spread in self.counting_spreads:
+            if includes_node(spread.table) and (domain := node_domains[spread.key_index]) is not None:
+                entries.append((spread.table.counts, domain))
         return tuple(entries)
+
+
+def _pods_in(table: PodCounts | SpreadCounts, domain: str | None) -> int:
+    """Return the pod count of a node's domain, which is None if the node lacks the label.
+
+    Such a node is in no domain, so its own pods are never counted. It is looked up as "", which gives 0 unless other
+    nodes have the label with an empty value.
+    """
+    return table.counts.get(domain or "", 0)
 
 
 def _avoided_tables(
     pod_rules: PodRules, level: PreferenceLevel, topology: Topology, index_by_key: Mapping[str, int]
-) -> Iterator[IndexedCounts]:
+) -> Iterator[KeyedTable[PodCounts]]:
     """Yield the tables of the pods to avoid.
 
     Anti-affinity works both ways. If web has one to db, then web avoids the pods that it selects, and db avoids the
@@ -198,20 +228,20 @@ def _avoided_tables(
     """
     for term in level.anti_affinity:
         if term.key != names.HOSTNAME:
-            yield IndexedCounts(index_by_key[term.key], topology.pods_selected_by(term.key, term.selector))
+            yield KeyedTable(index_by_key[term.key], topology.pods_selected_by(term.key, term.selector))
     for key, selector in topology.terms_selecting(pod_rules):
-        yield IndexedCounts(index_by_key[key], topology.pods_repelling(key, selector))
+        yield KeyedTable(index_by_key[key], topology.pods_repelling(key, selector))
 
 
 def _counting_tables(
     pod_rules: PodRules, level: PreferenceLevel, topology: Topology, index_by_key: Mapping[str, int]
-) -> Iterator[IndexedCounts]:
+) -> Iterator[KeyedTable[PodCounts]]:
     """Yield the tables that count these pods: as selected by any pod's terms, and as repelling by their own."""
     for key, selector in topology.terms_selecting(pod_rules):
-        yield IndexedCounts(index_by_key[key], topology.pods_selected_by(key, selector))
+        yield KeyedTable(index_by_key[key], topology.pods_selected_by(key, selector))
     for term in level.anti_affinity:
         if term.key != names.HOSTNAME and term.is_required:  # a preferred term keeps no later pod away
-            yield IndexedCounts(index_by_key[term.key], topology.pods_repelling(term.key, term.selector))
+            yield KeyedTable(index_by_key[term.key], topology.pods_repelling(term.key, term.selector))
 
 
 def _affinity_rules(
@@ -220,7 +250,7 @@ def _affinity_rules(
     for term in level.affinity:
         for key in term.keys:
             key_index = None if key == names.HOSTNAME else index_by_key[key]
-            yield AffinityRule(key_index, topology.pods_selected_by(key, term.selector).domains, term.selector)
+            yield AffinityRule(key_index, topology.pods_selected_by(key, term.selector), term.selector)
 
 
 def _spread_rules(
@@ -230,7 +260,7 @@ def _spread_rules(
         if constraint.key != names.HOSTNAME:
             yield SpreadRule(
                 key_index=index_by_key[constraint.key],
-                counts=topology.spread_counts(constraint, pod_rules.example),
+                table=topology.spread_counts(constraint, pod_rules.example),
                 self_match=int(constraint.selector in pod_rules.matching_selectors),
                 max_skew=constraint.spec.max_skew,
                 min_domains=constraint.spec.min_domains or 0,

@@ -11,7 +11,7 @@ from agent.model import names
 from agent.model.kubernetes import Pod, Taint, Toleration
 
 DomainCounts = dict[str, int]
-"""A table of pod counts, by the domains of one topology key. For example, ``{"us-east-1a": 2, "us-east-1b": 1}``."""
+"""Pod counts, by the domains of one topology key. For example, ``{"us-east-1a": 2, "us-east-1b": 1}``."""
 
 
 class NodeFilter(msgspec.Struct, frozen=True):
@@ -22,7 +22,10 @@ class NodeFilter(msgspec.Struct, frozen=True):
     tolerations: tuple[Toleration, ...] | None = None
     """The pod's tolerations, or None if taints are ignored."""
     keys: tuple[str, ...] = ()
-    """The labels that the node must have: the topology keys of the pod's other DoNotSchedule spread constraints."""
+    """The labels that the node must have: the topology keys of the pod's other DoNotSchedule spread constraints.
+
+    The hostname is left out, because every node has one.
+    """
 
     def tolerates(self, taints: tuple[Taint, ...]) -> bool:
         """Return whether the filter can include a node with these taints."""
@@ -47,7 +50,7 @@ class SpreadCounts(msgspec.Struct, eq=False):
     selector: int
     """The number that ``SelectorRegistry`` has given to the pod selector."""
     filter: NodeFilter
-    domains: DomainCounts = {}
+    counts: DomainCounts = {}
     max_skew: int = 1 << 30
     """The smallest maxSkew of these constraints. It starts as practically unlimited."""
     deciding_keys: frozenset[str] = frozenset()
@@ -63,9 +66,9 @@ class SpreadCounts(msgspec.Struct, eq=False):
     def global_minimum(self, min_domains: int) -> int:
         """Return the pod count of the emptiest domain, which Kubernetes calls the global minimum."""
         # With fewer domains than minDomains, the global minimum is 0. That forces pods into new domains.
-        if len(self.domains) < max(min_domains, 1):
+        if len(self.counts) < max(min_domains, 1):
             return 0
-        return min(self.domains.values())
+        return min(self.counts.values())
 
 
 def node_filter_of(constraint: SpreadConstraint, pod: Pod) -> NodeFilter:
