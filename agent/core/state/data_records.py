@@ -14,7 +14,7 @@ A record is one of these strings. They are stored, so do not change their format
 
 from datetime import datetime
 from enum import StrEnum
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -22,9 +22,6 @@ from agent.core.state.disposable_annotations import DataOwner
 from agent.model import names
 from agent.model.kubernetes import NodeClaim
 from agent.model.times import parse_time
-
-ADOPTED_INSTANCE_RECORD: Final = "forgotten"
-"""The record for an adopted instance. A cluster that was restored from a backup does not know its volumes."""
 
 
 class RecordKind(StrEnum):
@@ -34,6 +31,8 @@ class RecordKind(StrEnum):
     PVC = "claim"
     RETAINED_VOLUME = "volume"
     REPLICAS = "copies"
+    ADOPTED_INSTANCE = "forgotten"
+    """This is the whole record. A cluster that was restored from a backup does not know the instance's volumes."""
 
 
 class Record(NamedTuple):
@@ -42,7 +41,7 @@ class Record(NamedTuple):
     text: str
     """The record as it is stored."""
     kind: str
-    """A ``RecordKind``, ``ADOPTED_INSTANCE_RECORD``, or a kind that this release does not know."""
+    """A ``RecordKind``, or a kind that this release does not know."""
     subject: str
     """The part after the first colon."""
     owner: DataOwner

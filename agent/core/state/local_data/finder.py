@@ -43,6 +43,7 @@ def find_local_data(
     The order matters. Messages name only a node's first entry, and a record is skipped if a pod shows the same data.
     """
     nodes_by_name: dict[NodeName | None, Node] = {node.name: node for node in nodes}
+    # ``data_by_node`` is a defaultdict. ``unlocated`` has the volumes whose node only a pod or a record shows.
     data_by_node, unlocated = locate_volumes(nodes, volumes_with_data(volumes, pvcs, storage_classes, node_claims))
 
     for pod in pods_that_may_show_data(pods, unlocated):

@@ -3,6 +3,9 @@
 A *record* is a string in the annotation joinery.sh/data, such as ``folder:shop/Job/import:/srv`` for a workload's
 hostPath directory. ``data_records`` lists all kinds. ``marks`` looks up the annotation joinery.sh/disposable, by which
 users allow the loss of data.
+
+``local_data_tracking`` writes the ``record`` of each result back to the annotation. So a record that is not yielded
+here is erased, and its data is no longer protected.
 """
 
 from collections import Counter, defaultdict
@@ -12,7 +15,6 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from agent.core.state.data_records import (
-    ADOPTED_INSTANCE_RECORD,
     Record,
     RecordKind,
     directory_record,
@@ -59,6 +61,7 @@ class DirectoryUsage:
         self._mounted: set[_Directory] = set()
         self._paths_by_owner: defaultdict[DataOwner, set[str]] = defaultdict(set)
         for pod in pods:
+            # The directories of DaemonSet pods and the like serve only their node, and are never recorded.
             if (pod.host_folder or pod.empty_dir) and not pod.is_tied_to_node:
                 self._add(pod, marks)
 
@@ -108,6 +111,7 @@ def data_in_records(
         advice = _advice_for_record(record, node_claim, usage, marks)
         data = _describe_record(record, node, unlocated, advice)
         if data is not None:
+            # Only a directory can be mounted. For other data that a pod uses, ``finder`` prefers the pod's own entry.
             yield replace(data, is_unused=not usage.is_mounted(record, node))
 
 
@@ -121,18 +125,23 @@ def _with_writers_capped(records: Iterable[Record]) -> Iterator[Record]:
     """Drop the workload's name from records beyond ``_MAX_NAMED_WRITERS``, so that the annotation stays small.
 
     For example, the 11th record "folder:shop/Job/NAME:/srv" and all later ones become "folder:shop/Job/:/srv".
+    ``finder`` removes the resulting duplicates.
     """
     named_writer_counts: Counter[str] = Counter()
     for record in records:
         unnamed_text = directory_record(record.owner._replace(name=""), record.directory)
-        if record.owner.name:  # only directory records have an owner with a name
+        if record.owner.name:  # only directory records name a workload, so the other kinds are never capped
             named_writer_counts[unnamed_text] += 1
-        yield parse_record(unnamed_text) if named_writer_counts[unnamed_text] > _MAX_NAMED_WRITERS else record
+        is_over_cap = named_writer_counts[unnamed_text] > _MAX_NAMED_WRITERS
+        yield parse_record(unnamed_text) if is_over_cap else record
 
 
 def _describe_record(record: Record, node: Node, unlocated: UnlocatedVolumes, advice: str) -> LocalVolume | None:
     """Return the data that a record refers to, or None if its PersistentVolumes are gone or disposable."""
-    directory = ""
+
+    def node_data(description: str, directory: str = "") -> LocalVolume:
+        return LocalVolume(f"Node {node.name}", description, advice, record=record.text, directory=directory)
+
     match record.kind:
         case RecordKind.PVC | RecordKind.RETAINED_VOLUME:
             volume = unlocated.host_paths_by_record.get(record.text)
@@ -143,16 +152,14 @@ def _describe_record(record: Record, node: Node, unlocated: UnlocatedVolumes, ad
             return None if example is None else replace(describe_storage_replicas(driver, example, node), advice=advice)
         case RecordKind.DIRECTORY:
             writer = str(record.owner) if record.owner.name else f"a pod in namespace {record.owner.namespace}"
-            description = f"{writer} wrote to {record.directory} on its disk"
-            directory = f"{record.directory} of {writer}"
-        case kind if kind == ADOPTED_INSTANCE_RECORD:
-            description = (
+            return node_data(f"{writer} wrote to {record.directory} on its disk", f"{record.directory} of {writer}")
+        case RecordKind.ADOPTED_INSTANCE:
+            return node_data(
                 "its instance was adopted, and may hold local volumes that the cluster no longer lists, for example "
                 "after an etcd restore"
             )
         case _:  # a record of an unknown kind counts as data, and so blocks the node's removal
-            description = f"the annotation {names.OBSERVED_DATA} of its NodeClaim records data"
-    return LocalVolume(f"Node {node.name}", description, advice, record=record.text, directory=directory)
+            return node_data(f"the annotation {names.OBSERVED_DATA} of its NodeClaim records data")
 
 
 def _advice_for_record(

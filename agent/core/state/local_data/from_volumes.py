@@ -1,7 +1,8 @@
 """Finds the PersistentVolumes whose data is on a node's own disks, and on which node if the volume says so.
 
 A *record* is a string on a NodeClaim that remembers data after its pods are gone, such as ``claim:shop/db`` for a PVC
-or ``volume:pv-1`` for a retained volume. A *fixed worker* is a node that Joinery did not launch.
+or ``volume:pv-1`` for a retained volume. A *fixed worker* is a node that Joinery did not launch. *Data* is a
+``LocalVolume``: what would be lost with the node.
 """
 
 from collections import defaultdict
@@ -33,7 +34,10 @@ class UnlocatedVolumes(NamedTuple):
     host_paths_by_record: dict[str, LocalVolume]
     """The hostPath volumes that are not disposable, under each of their ``_possible_records``."""
     examples_by_driver: dict[str, LocalVolume]
-    """For each driver of ``NODE_STORAGE`` that is in use, one of its volumes."""
+    """For each driver of ``NODE_STORAGE`` that is in use, one of its volumes, to name in messages.
+
+    One is enough, because any node that runs the driver's storage pods may hold any of its volumes.
+    """
 
 
 def volumes_with_data(
@@ -42,7 +46,7 @@ def volumes_with_data(
     storage_classes: Iterable[StorageClass],
     node_claims: Sequence[NodeClaim],
 ) -> Iterator[tuple[PersistentVolume, LocalVolume]]:
-    """Yield each PersistentVolume that is bound, or retained after its PVC was deleted, with a description."""
+    """Yield each PersistentVolume that is bound, or retained after its PVC was deleted, with its data."""
     volumes_by_name = {volume.meta.name: volume for volume in volumes}
     disposable_classes = {class_.meta.name for class_ in storage_classes if class_.is_disposable}
 
@@ -54,15 +58,20 @@ def volumes_with_data(
             is_disposable = pvc.is_disposable or volume.storage_class in disposable_classes
             yield volume, describe_pvc(pvc, is_disposable=is_disposable)
 
-    records: set[str] = set()
-    for node_claim in node_claims:
-        records.update(recorded_data(node_claim))
-    for name, volume in volumes_by_name.items():
-        if name in bound_names or not volume.is_retained or volume.storage_class in disposable_classes:
+    unbound = [volume for name, volume in volumes_by_name.items() if name not in bound_names]
+    yield from _retained_with_data(unbound, disposable_classes, node_claims)
+
+
+def _retained_with_data(
+    unbound: Iterable[PersistentVolume], disposable_classes: set[str], node_claims: Sequence[NodeClaim]
+) -> Iterator[tuple[PersistentVolume, LocalVolume]]:
+    records = {record for node_claim in node_claims for record in recorded_data(node_claim)}
+    for volume in unbound:
+        if not volume.is_retained or volume.storage_class in disposable_classes:
             continue
         # To bind a retained volume again, users remove its claimRef. Only the record then tells it from an empty one.
-        if volume.claim or retained_volume_record(name) in records:
-            yield volume, describe_retained_volume(name)
+        if volume.claim or retained_volume_record(volume.meta.name) in records:
+            yield volume, describe_retained_volume(volume.meta.name)
 
 
 def locate_volumes(
@@ -70,7 +79,14 @@ def locate_volumes(
 ) -> tuple[defaultdict[NodeName, list[LocalVolume]], UnlocatedVolumes]:
     """Return the data of the volumes that name their node, by node, and the volumes that may be on any node.
 
-    Network volumes, such as those of EBS, are in neither.
+    The first case that applies decides. Network volumes, such as those of EBS, meet none.
+
+    1. Its node affinity singles out nodes: it is on those.
+    2. Its NFS server is a fixed worker: it is on that worker.
+    3. It is a hostPath volume: unlocated.
+    4. Its driver keeps replicas on nodes (``NODE_STORAGE``): unlocated.
+
+    A disposable volume never blocks a removal. It is listed only in case 1, where it still ties its pods to the node.
     """
     label_index = NodeLabelIndex(nodes)
     workers_by_host = fixed_workers_by_host(nodes)
@@ -97,11 +113,15 @@ def locate_volumes(
 
 
 def _as_nfs_data(data: LocalVolume) -> LocalVolume:
+    """Return the data without its ``pvc_key``, which would mean that its pods can run only on the NFS server."""
     return replace(data.without_tie_to_node(), description=f"{data.description}, and is served by NFS")
 
 
 def _as_host_path_data(volume: PersistentVolume, data: LocalVolume) -> LocalVolume:
-    """Return the data with the record that is right for the volume now: its PVC's, or its own if it has no PVC."""
+    """Return the data with the record that is right for the volume now: its PVC's, or its own if it has no PVC.
+
+    Its ``pvc_key`` is cleared too, because without a node affinity its pods can run on any node.
+    """
     record = pvc_record(data.pvc_key) if data.pvc_key else retained_volume_record(volume.meta.name)
     return replace(data.without_tie_to_node(), record=record)
 
