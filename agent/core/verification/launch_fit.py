@@ -4,11 +4,19 @@ This repeats the scheduler's work by simpler means, so that a bug in the bin pac
 launched. A launch lists several instance types, of which EC2 picks one. So on every one of them, its pods must find the
 right labels, no untolerated taint, and enough resources beside the DaemonSets. ``new_node_model`` predicts those.
 
-A plan can have thousands of nearly equal pods and launches. ``_NewNodes`` predicts the node only once for all of them.
+A plan can have thousands of nearly equal pods and launches, so results are cached. Each key must cover all that is read
+to compute its result:
+
+    Result                          Key                                     Kept for
+    a ``_NewNode``                  the launch's fields in ``predict``      one plan
+    that a pod accepts that node    the pod's ``constraints_key``           one plan
+    that an offering is launchable  the model and ``_PlannedOffering``      one plan
+    a ``NewNodeModel``              its ``NewNodeSpec``                     as long as the catalog
+    the guaranteed capacity         the model and the instance types        as long as the catalog
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cache, cached_property, partial
+from functools import cached_property
 from typing import NamedTuple
 
 from agent.core.scheduling.daemonsets import build_daemonset_pods
@@ -35,46 +43,50 @@ from agent.model.names import PodKey
 from agent.model.resources import Resources
 
 
-class _NewNode(NamedTuple):
-    """The node of launches that have the same EC2NodeClass, requirements, labels, taints and instance types."""
+class _PlannedOffering(NamedTuple):
+    """The offering that a launch is expected to get."""
 
-    model: NewNodeModel
-    guaranteed_capacity: Resources
-    """What is left beside the DaemonSets, whichever instance type EC2 picks."""
-    accepted_constraints: set[object]
-    """The ``constraints_key`` of the pods that are already known to accept its taints and labels."""
+    pool: str
+    type_name: str
+    zone: str
+    capacity_type: str
+    price_nano_usd: int
 
 
 def check_launch_fit(inputs: SchedulingInput, launches: Iterable[Launch], pods: Mapping[PodKey, Pod]) -> None:
     """Raise ``PlanInvalid`` unless each launch can take its pods, and can get its planned offering."""
-    new_nodes = _NewNodes(inputs)
-    is_launchable = cache(partial(_is_launchable, inputs.current_capacity_errors))
+    predictor = _NodePredictor(inputs)
+    offerings = _OfferingChecker(inputs.current_capacity_errors)
     for launch in launches:
         launch_pods = [pods[key] for key in launch.pods]
-        node = new_nodes.predict(launch)
-        _check_pods_accept_node(launch, node, launch_pods)
-        _check_pods_fit(launch, node, launch_pods)
-
-        is_planned_offering_launchable = is_launchable(
-            node.model,
-            launch.draft.pool,
-            launch.instance_type,
-            launch.zone,
-            launch.capacity_type,
-            launch.price_nano_usd,
-        )
-        if not is_planned_offering_launchable or launch.instance_type not in launch.instance_types:
-            raise PlanInvalid(f"launch {launch.id}: the expected offering does not exist")
+        node = predictor.predict(launch)
+        node.check_pods_accept_it(launch, launch_pods)
+        node.check_pods_fit(launch, launch_pods)
+        offerings.check_planned_offering(launch, node.model)
 
 
-def _check_pods_accept_node(launch: Launch, node: _NewNode, pods: Sequence[Pod]) -> None:
-    """Raise ``PlanInvalid`` if the launch's taints, or the labels of one of its instance types, keep a pod away."""
-    pod_by_constraints = {constraints_key(pod): pod for pod in pods}
-    for constraints, pod in pod_by_constraints.items():
-        if constraints not in node.accepted_constraints:
-            _check_taints(launch, pod)
-            _check_labels(launch, node.model, pod)
-            node.accepted_constraints.add(constraints)
+class _NewNode:
+    """The node of launches that have the same EC2NodeClass, requirements, labels, taints and instance types."""
+
+    def __init__(self, model: NewNodeModel, guaranteed_capacity: Resources) -> None:
+        self.model = model
+        self._guaranteed_capacity = guaranteed_capacity
+        self._accepted_constraints: set[object] = set()
+
+    def check_pods_accept_it(self, launch: Launch, pods: Sequence[Pod]) -> None:
+        pod_by_constraints = {constraints_key(pod): pod for pod in pods}
+        for constraints, pod in pod_by_constraints.items():
+            if constraints not in self._accepted_constraints:
+                _check_taints(launch, pod)
+                _check_labels(launch, self.model, pod)
+                self._accepted_constraints.add(constraints)
+
+    def check_pods_fit(self, launch: Launch, pods: Sequence[Pod]) -> None:
+        total_requests = Resources.total(map(requests_with_pod_slot, pods))
+        if not total_requests.fits_in(self._guaranteed_capacity):
+            raise PlanInvalid(
+                f"launch {launch.id}: its pods do not fit on every instance type that EC2 may choose for the node"
+            )
 
 
 def _check_taints(launch: Launch, pod: Pod) -> None:
@@ -86,37 +98,37 @@ def _check_labels(launch: Launch, model: NewNodeModel, pod: Pod) -> None:
     if not depends_on_labels(pod):
         return
     alternatives = required_node_alternatives(pod)
+    # No node is launched for a DaemonSet pod. If one is listed, it is judged as in ``NewNodeModel``.
     meets = might_meet if pod.is_daemonset_pod else surely_meets
     for type_name in launch.instance_types:
         if not meets(model.possible_labels(type_name), alternatives):
             raise PlanInvalid(f"launch {launch.id}: pod {pod.key} may not run on {type_name}")
 
 
-def _check_pods_fit(launch: Launch, node: _NewNode, pods: Sequence[Pod]) -> None:
-    total_requests = Resources.total(map(requests_with_pod_slot, pods))
-    if not total_requests.fits_in(node.guaranteed_capacity):
-        raise PlanInvalid(
-            f"launch {launch.id}: its pods do not fit on every instance type that EC2 may choose for the node"
+class _OfferingChecker:
+    def __init__(self, capacity_errors: Sequence[CapacityError]) -> None:
+        self._capacity_errors = capacity_errors
+        self._launchable: set[tuple[NewNodeModel, _PlannedOffering]] = set()
+
+    def check_planned_offering(self, launch: Launch, model: NewNodeModel) -> None:
+        planned = _PlannedOffering(
+            launch.draft.pool, launch.instance_type, launch.zone, launch.capacity_type, launch.price_nano_usd
         )
+        is_launchable = (model, planned) in self._launchable or self._is_launchable(model, planned)
+        if not is_launchable or launch.instance_type not in launch.instance_types:
+            raise PlanInvalid(f"launch {launch.id}: the expected offering does not exist")
+        self._launchable.add((model, planned))
 
-
-def _is_launchable(
-    capacity_errors: Sequence[CapacityError],
-    model: NewNodeModel,
-    pool: str,
-    type_name: str,
-    zone: str,
-    capacity_type: str,
-    price_nano_usd: int,
-) -> bool:
-    """Return whether such an offering exists, meets the model's requirements, and has no recent capacity error."""
-    instance_type = model.types_by_name[type_name]
-    return any(
-        (offering.zone, offering.capacity_type, offering.price_nano_usd) == (zone, capacity_type, price_nano_usd)
-        and model.allows(offering)
-        and not is_exhausted(instance_type, offering, capacity_errors, pool)
-        for offering in instance_type.offerings
-    )
+    def _is_launchable(self, model: NewNodeModel, planned: _PlannedOffering) -> bool:
+        """Return whether the offering exists, meets the model's requirements, and has no recent capacity error."""
+        instance_type = model.types_by_name[planned.type_name]
+        return any(
+            (offering.zone, offering.capacity_type) == (planned.zone, planned.capacity_type)
+            and offering.price_nano_usd == planned.price_nano_usd
+            and model.allows(offering)
+            and not is_exhausted(instance_type, offering, self._capacity_errors, planned.pool)
+            for offering in instance_type.offerings
+        )
 
 
 def _guaranteed_capacity(launch: Launch, model: NewNodeModel) -> Resources:
@@ -130,7 +142,7 @@ def _guaranteed_capacity(launch: Launch, model: NewNodeModel) -> Resources:
     return smallest_amounts(capacities)
 
 
-class _NewNodes:
+class _NodePredictor:
     """Predicts the nodes of one plan's launches, and reuses the predictions."""
 
     def __init__(self, inputs: SchedulingInput) -> None:
@@ -150,12 +162,11 @@ class _NewNodes:
         return self._node_by_ids[ids]
 
     def _build_node(self, launch: Launch) -> _NewNode:
-        # ``once`` caches by value, and keeps its results for later decisions.
         catalog = InstanceTypeCatalog.of(self._inputs.instance_types[launch.draft.node_class])
         spec = self._spec_of(launch.draft)
         model = catalog.once(spec, lambda: NewNodeModel(spec, catalog.by_name))
         capacity = catalog.once((model, launch.instance_types), lambda: _guaranteed_capacity(launch, model))
-        return _NewNode(model, capacity, accepted_constraints=set())
+        return _NewNode(model, capacity)
 
     def _spec_of(self, draft: NodeClaimDraft) -> NewNodeSpec:
         # A type's capacity does not depend on the list of types. Without that requirement, more launches share a model.
