@@ -8,9 +8,14 @@ The message "run `joinery check`, and then `joinery resume`" becomes two instruc
       joinery resume
 
 The punctuation that joined the text to the commands is dropped, and a colon introduces each command instead.
+
+``split_into_instructions`` keeps the words as they are, for a message that is printed in one piece.
+``instruction_in_sentences`` also rewrites clauses as sentences, for the steps below the title of a ``UserMessage``.
 """
 
+import re
 import textwrap
+from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -20,10 +25,10 @@ from agent.model.messages.quoting import printable
 from agent.model.messages.sentences import join_as_sentences, split_into_clauses, starts_with_plain_word
 
 _MIN_WRAP_WIDTH: Final = 40
-_SENTENCE_CONTINUES: Final = " ,"
-"""After a command, these characters show that its sentence goes on."""
 _SEPARATORS: Final = " ,;"
 _PUNCTUATION: Final = _SEPARATORS + ".:"
+_EMPTY_INTRODUCTIONS: Final = frozenset({"", "and"})
+"""Texts that say nothing about their command. "and" is what remains between the commands of "`a` and `b`"."""
 
 
 class Instruction(msgspec.Struct, frozen=True):
@@ -39,8 +44,7 @@ class Instruction(msgspec.Struct, frozen=True):
         """The line above the command: the text, and a warning about what the command destroys."""
         if not self.destroys:
             return self.text
-        has_no_introduction = self.text.strip(":") in {"", "and"}
-        if has_no_introduction:
+        if self.text.strip(":") in _EMPTY_INTRODUCTIONS:
             return f"This destroys {self.destroys}:"
         return f"{self.text.removesuffix(':')}{format_warning(self.destroys)}:"
 
@@ -50,17 +54,17 @@ def split_for_layout(line: str) -> list[Segment]:
 
     The texts of "check it (`joinery check`) or: `joinery resume`" are "check it ", " or" and "".
     """
-    current, *later_segments = split_at_commands(line)
-    segments = []
-    for following in later_segments:
-        text = current.text
-        following_text = following.text
-        if text.endswith("(") and following_text.startswith(")"):
-            text = text.removesuffix("(")
-            following_text = following_text.removeprefix(")")
-        segments.append(current._replace(text=text.removesuffix(": ")))
-        current = following._replace(text=following_text)
-    return [*segments, current]
+    *with_commands, last = _without_parentheses(split_at_commands(line))
+    return [*(segment._replace(text=segment.text.removesuffix(": ")) for segment in with_commands), last]
+
+
+def _without_parentheses(segments: list[Segment]) -> list[Segment]:
+    texts = [segment.text for segment in segments]
+    for before, after in pairwise(range(len(texts))):
+        if texts[before].endswith("(") and texts[after].startswith(")"):
+            texts[before] = texts[before].removesuffix("(")
+            texts[after] = texts[after].removeprefix(")")
+    return [segment._replace(text=text) for segment, text in zip(segments, texts, strict=True)]
 
 
 def split_into_instructions(line: str) -> list[Instruction]:
@@ -87,13 +91,21 @@ def instruction_in_sentences(segment: Segment) -> Instruction:
     "and then:".
     """
     text = join_as_sentences(split_into_clauses(segment.text.strip(_PUNCTUATION)))
-
-    continues_sentence = segment.text.startswith(tuple(_SENTENCE_CONTINUES))
-    if continues_sentence and starts_with_plain_word(segment.text.strip(_SENTENCE_CONTINUES)):
+    if _continues_sentence(segment.text):
         text = text[:1].lower() + text[1:]
-    if segment.command and text:
-        text = f"{text[:-1]}:"  # replaces the final period or question mark
+    if segment.command:
+        text = _ending_in_colon(text)
     return Instruction(text, segment.command, segment.destroys)
+
+
+def _continues_sentence(text: str) -> bool:
+    """Return whether the text after a command goes on in lowercase: ", and then" does, but "; then" does not."""
+    return text.startswith((" ", ",")) and starts_with_plain_word(text.strip(" ,"))
+
+
+def _ending_in_colon(sentences: str) -> str:
+    """Replace the final period or question mark: "To empty it." becomes "To empty it:"."""
+    return re.sub(r"[.?]\Z", ":", sentences)
 
 
 def wrap_message(text: str, width: int | None, first_prefix: str = "", later_prefix: str = "") -> list[str]:
