@@ -115,7 +115,7 @@ def kind_of(key: str, backoff: Backoff) -> BackoffKind:
     kind = _KINDS_BY_PREFIX.get(first_word + slash)
     if kind is not None and kind.accepts(backoff.reason):
         return kind
-    # Only the reason code tells the two kinds without a prefix apart.
+    # Only the reason code tells the two kinds without a prefix apart. Whatever is not recognized counts as LAUNCH.
     if BackoffKind.SCHEDULER_REFUSES.accepts(backoff.reason):
         return BackoffKind.SCHEDULER_REFUSES
     return BackoffKind.LAUNCH

@@ -50,6 +50,7 @@ class NewNodeModel:
     def __init__(self, spec: NewNodeSpec, types_by_name: Mapping[str, InstanceType]) -> None:
         self.types_by_name = types_by_name
         self._requirements = Requirements.of(spec.requirements)
+        # The values that each label may have. ``&`` keeps the keys of both sides, and intersects those in common.
         self._labels = self._requirements & Requirements.from_labels(dict(spec.labels) | _LABELS_AFTER_JOINING)
         self._daemonsets = spec.daemonsets
         self._daemonset_label_keys = _label_keys_selected_by(spec.daemonsets)

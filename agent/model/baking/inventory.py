@@ -80,6 +80,7 @@ class BakingState(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def base_image_of(image_id: str, instance_tags: dict[str, str]) -> str:
     """Return the base image from which an instance's AMI was baked, or ``image_id`` itself if it is not baked."""
+    # The tag has a pair for each baked AMI that the launch allowed: "ami-baked1=ami-base1 ami-baked2=ami-base2".
     for pair in instance_tags.get(names.TAG_BAKED_FROM, "").split():
         baked_id, _, base_id = pair.partition("=")
         if baked_id == image_id:

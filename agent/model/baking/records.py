@@ -110,7 +110,8 @@ class BakeRecord(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     def with_history_of(self, previous: BakeRecord, existing_images: Iterable[str]) -> BakeRecord:
         """Return this record of a new bake, with what it inherits from the record of the previous one.
 
-        Rejected images are forgotten once their IDs are not among ``existing_images``.
+        Rejected images are forgotten once their IDs are not among ``existing_images``. The fields that are not set
+        here start afresh with each bake, including ``failed_starts`` and ``once_slow_image``.
         """
         is_retry = bool(previous.failure) and previous.generation == self.generation
         return msgspec.structs.replace(

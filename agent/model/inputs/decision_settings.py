@@ -63,7 +63,10 @@ class DecisionSettings(msgspec.Struct, frozen=True, gc=False, omit_defaults=True
     hand_over: bool = False
     """Whether a Deployment's only pod keeps serving until its replacement is ready."""
     hand_over_seconds: int = 600
-    """How long a drain waits for a replacement pod to be ready before it warns. 0 evicts all pods at once."""
+    """How long any drain, even without ``hand_over``, waits for a replacement pod to be ready before it warns.
+
+    0 turns the waiting off: all pods are evicted at once.
+    """
     load_balancer_seconds: int = 180
     """How long load balancers take to add or remove a node."""
 

@@ -59,7 +59,7 @@ class MemoryPeak(msgspec.Struct, frozen=True, gc=False, array_like=True):
     day: date
     used_mib: int
     counted_mib: int
-    """The memory that decisions assume for each pod. It includes a margin, as far as the pod's node had capacity."""
+    """What decisions assume for each pod: ``used_mib`` plus a margin, capped at what the pod's node could give it."""
 
 
 PeakHistory = tuple[MemoryPeak, ...]

@@ -85,7 +85,7 @@ class BlockedSavings(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     long_average: int = msgspec.field(name="per_hour")
     """The hourly average over the last days, in nano-dollars (10^-9 USD)."""
     large_at: datetime
-    """When the amount was last large."""
+    """When the amount was last large, or when this record was created if it never was."""
     nodes: tuple[str, ...] = ()
     """The nodes that caused it then, the most wasteful first. Empty if the amount has never been large."""
     is_reported: bool = msgspec.field(default=False, name="is_told")

@@ -155,7 +155,9 @@ class Snapshot(msgspec.Struct, frozen=True, omit_defaults=True):
     evicted pod stays busy until its eviction shows in ``pods``.
     """
     configmap: StateConfigMap = msgspec.field(default=StateConfigMap(), name="approvals")
+    """What the user has allowed or paused, and the daemon's state that survives a restart."""
     in_process_state: InProcessState = msgspec.field(default=InProcessState(), name="memory")
+    """What the previous decision has passed on. It is lost in a restart."""
     internal_errors: tuple[InternalError, ...] = msgspec.field(default=(), name="faults")
     """Internal errors while this snapshot was built. The snapshot lacks the parts that failed."""
 

@@ -70,7 +70,7 @@ class ReplicasBeforeDrain(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
     """What a controller had running before a drain evicted its pods. The move is complete once that is restored."""
 
     replicas: int = 0
-    """How many of its pods were ready. Set to 0 once that many are ready again."""
+    """How many ready pods to wait for: as many as it had before, and 0 once they have all been ready again."""
     node: str = ""
     """The node from which its only ready pod was evicted, or "" if it had several ready pods."""
     is_operator: bool = False

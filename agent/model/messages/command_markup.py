@@ -16,7 +16,10 @@ from agent.model.messages.quoting import QUOTATION_PATTERN, PatternOutside
 COMMAND_START_PATTERN: Final = (
     r"(?:kubectl|joinery|systemctl|journalctl|aws|terraform|apt-get|dnf) [a-z-]|ssh USER@|sh \S"
 )
-"""A regular expression for the start of a command. Backticks alone prove nothing: other programs put words in them."""
+"""Matches the start of a command, such as "kubectl get", "sh setup.sh" or, literally, "ssh USER@".
+
+Backticks alone prove nothing: other programs put words in them.
+"""
 _IAM_STATEMENTS_START: Final = re.escape("[{")
 """Users copy a JSON list of IAM statements too, so it counts as a command."""
 _WARNING_START: Final = " (this destroys "

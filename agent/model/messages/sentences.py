@@ -50,7 +50,7 @@ def without_leading_title(clause: str, title: str) -> str:
 
 
 def starts_with_plain_word(text: str) -> bool:
-    """Return whether the first letter may change case. Users copy commands, and names such as i-0123 or maxNodes."""
+    """Return whether the first letter may change case. It must not in a command, or in a name such as maxNodes."""
     return _PLAIN_WORD.match(text) is not None
 
 

@@ -97,7 +97,7 @@ def _from_node(
     taints = (*node.taints, UNSCHEDULABLE) if node.unschedulable else node.taints
     allocatable = node.allocatable
 
-    # A node that has failed to start keeps its startup taints and its reported resources, so pods do not count on more.
+    # While the node can still become ready, assume the labels, taints and resources that it will have then.
     if claim is not None and is_starting and not _has_failed_to_start(claim, now):
         if not claim.is_true("Registered"):
             # Joinery has not yet copied the NodeClaim's labels and taints to the node.

@@ -65,7 +65,7 @@ class ExistingNode(msgspec.Struct, gc=False, eq=False):
 
     def is_domain_settled(self, key: str) -> bool:
         """Return whether the node's domain for a topology key is settled: it has exactly one, or none at all."""
-        values = self.labels.by_key.get(key)
+        values = self.labels.by_key.get(key)  # None for a missing label, where ``labels.get`` would allow any value
         if values is None or values.only_value is not None:
             return True
         may_have_label = values.members or values.complement
