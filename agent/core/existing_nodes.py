@@ -91,7 +91,7 @@ def reconcile_existing(cluster: ClusterState, barrier: ExceptionBarrier) -> Exis
             next_in_process_state(cluster, claim_results),
             orphans=sweep.orphans,
             pod_digests=pod_changes.digests,
-            shrink_at=pod_changes.shrink_at,
+            oversized_removable_at=pod_changes.shrink_at,
         )
     prices: dict[ClaimName, int] = barrier.run("node prices", {}, _claim_prices, cluster)
 
@@ -122,7 +122,7 @@ def _reconcile_claims(cluster: ClusterState, barrier: ExceptionBarrier) -> dict[
 def _detect_pod_changes(cluster: ClusterState, barrier: ExceptionBarrier) -> _PodChanges:
     """Return which nodes have gained or lost pods. What cannot be computed keeps the last cycle's value."""
     earlier = cluster.snapshot.in_process_state
-    changes = _PodChanges(events=(), digests=earlier.pod_digests, shrink_at=earlier.shrink_at)
+    changes = _PodChanges(events=(), digests=earlier.pod_digests, shrink_at=earlier.oversized_removable_at)
     with barrier.guard("pod events"):
         changes = changes._replace(shrink_at=shrink_times(cluster))
         events, digests = detect_pod_events(cluster, changes.shrink_at)

@@ -112,7 +112,7 @@ def assemble_plan(
         unconsolidatable=disrupted.unconsolidatable,
         unused_images=baking.unused_images,
         unbound_placements=unbound.waiting,
-        unwritten=state_in_configmap.state_to_write(observed.configmap.stored, stored_state),
+        state_being_stored=state_in_configmap.state_to_write(observed.configmap.stored, stored_state),
     )
     recheck_times = [
         *existing.recheck_times,

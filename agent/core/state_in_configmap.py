@@ -7,7 +7,7 @@ that are saved, such as that of the action ``WriteHolds``, call this state "hold
 A write takes time and can fail, so a change passes through three steps:
 
 1. A decision computes the next state. If that differs enough (see ``state_to_write``), it is kept in
-   ``InProcessState.unwritten``.
+   ``InProcessState.state_being_stored``.
 2. The daemon calls ``plan_state_write``, and carries out the action that it returns.
 3. Until the ConfigMap shows the change, ``with_unwritten_state`` lets later decisions see it anyway.
 """
@@ -32,9 +32,9 @@ STORED_STATE_BUSY_NAME: Final = "holds"
 
 def with_unwritten_state(snapshot: Snapshot) -> Snapshot:
     """Return the snapshot with the latest stored state, even if that has not reached the ConfigMap yet."""
-    if snapshot.in_process_state.unwritten is None:
+    if snapshot.in_process_state.state_being_stored is None:
         return snapshot
-    return replace(snapshot, configmap=replace(snapshot.configmap, stored=snapshot.in_process_state.unwritten))
+    return replace(snapshot, configmap=replace(snapshot.configmap, stored=snapshot.in_process_state.state_being_stored))
 
 
 def must_store_orphans_first(snapshot: Snapshot, desired: StoredState) -> bool:
@@ -46,7 +46,7 @@ def must_store_orphans_first(snapshot: Snapshot, desired: StoredState) -> bool:
     new_orphans = set(desired.orphans_awaiting_user) - set(snapshot.configmap.stored.orphans_awaiting_user)
     if not new_orphans:
         return False
-    last_attempt = snapshot.in_process_state.unwritten
+    last_attempt = snapshot.in_process_state.state_being_stored
     if last_attempt is None or not new_orphans.issubset(last_attempt.orphans_awaiting_user):
         return True  # No write has included them yet.
     is_write_in_progress = STORED_STATE_BUSY_NAME in snapshot.busy
@@ -81,7 +81,7 @@ def plan_state_write(plan: Plan) -> tuple[WriteHolds, ...]:
 
     Returns an empty tuple if neither has changed.
     """
-    if plan.in_process_state.unwritten is None and not plan.in_process_state.is_peak_memory_unwritten:
+    if plan.in_process_state.state_being_stored is None and not plan.in_process_state.is_peak_memory_unwritten:
         return ()
 
     # For the peaks, "" leaves the stored value unchanged, and "{}" clears it.

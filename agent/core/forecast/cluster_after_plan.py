@@ -99,7 +99,7 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
         configmap=replace(snapshot.configmap, stored=plan.stored),
         # Earlier lookups in EC2 do not apply to simulated instances.
         # ``unwritten`` is stored state on its way to the ConfigMap. If set, it would override ``stored``.
-        in_process_state=replace(plan.in_process_state, missed_listings={}, unwritten=None),
+        in_process_state=replace(plan.in_process_state, missed_listings={}, state_being_stored=None),
     )
 
 

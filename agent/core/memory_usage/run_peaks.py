@@ -21,7 +21,7 @@ _MIN_RUNS_FOR_MEDIAN: Final = 3
 
 def updated_run_peaks(snapshot: Snapshot, key: WorkloadKey, pods: Sequence[Pod]) -> dict[PodUid, int]:
     """Return the peak bytes of each current or recently finished run of a workload, by pod UID, the oldest first."""
-    run_peaks = dict(snapshot.in_process_state.run_peaks.get(key, {}))
+    run_peaks = dict(snapshot.in_process_state.job_pod_peak_bytes.get(key, {}))
     for pod in pods:
         if pod.restart_policy != "Always" and pod.key in snapshot.used_memory:
             run_peaks[pod.meta.uid] = max(run_peaks.get(pod.meta.uid, 0), snapshot.used_memory[pod.key])

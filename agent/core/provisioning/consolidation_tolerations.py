@@ -51,14 +51,14 @@ def _consolidation_tolerations(nodes: Collection[Node]) -> tuple[Toleration, ...
 
 
 def _is_oversized_and_blocked_by_new_jobs(cluster: ClusterState, node: Node) -> bool:
-    """Return whether the node's ``shrink_at`` has passed, and all its unfinished Job pods were created after it.
+    """Return whether the node's ``oversized_removable_at`` has passed, and all its unfinished Job pods are newer.
 
     ``disruption.oversized_job_nodes`` sets that time for a node that is far too large for its recent Jobs. An older Job
     would keep the node anyway, so new ones may run beside it. A node without Jobs counts as blocked: the next Job
     would block it.
     """
     claim = cluster.claim_of(node.name)
-    shrink_at = cluster.snapshot.in_process_state.shrink_at.get(claim.uid) if claim is not None else None
+    shrink_at = cluster.snapshot.in_process_state.oversized_removable_at.get(claim.uid) if claim is not None else None
     if shrink_at is None or shrink_at > cluster.snapshot.now:
         return False
     pods = cluster.pods_by_node.get(node.name, ())

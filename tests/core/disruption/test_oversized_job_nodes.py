@@ -21,7 +21,7 @@ def restarts_the_clock(job=JOB, bought_for=LARGE, bought_at=NOW, pools=(USUAL,))
     node = own(1, job, kind="t3.xlarge", requests=bought_for, last_pod_event_at=OLD)
     node = node._replace(claim=replace(node.claim, meta=replace(node.claim.meta, created_at=bought_at)))
     memory = decide(world(node._replace(pods=()), pools=pools)).in_process_state
-    memory = replace(memory, shrink_at={node.claim.uid: OLD})
+    memory = replace(memory, oversized_removable_at={node.claim.uid: OLD})
     return any(
         isinstance(action, RecordPodEvent)
         for action in decide(world(node, pools=pools, in_process_state=memory)).actions

@@ -86,7 +86,7 @@ def test_raising_a_pool_limit_is_still_advised_if_there_is_no_leak():
 def test_a_leak_is_remembered_through_a_restart_and_for_a_week():
     restarted = replace(leaking(), evicted_pods=(), configmap=StateConfigMap(stored=decide(leaking()).stored))
     assert list(find_leaks(replace(restarted, now=NOW + 6 * DAY))) == [WEB]
-    assert decide(restarted).in_process_state.unwritten is None
+    assert decide(restarted).in_process_state.state_being_stored is None
     assert not find_leaks(replace(restarted, now=NOW + 7 * DAY))
 
 
@@ -99,7 +99,7 @@ def test_deploy_that_follows_the_advice_clears_the_leak_permanently(successor, u
     before = decide(leaking())
     known = {
         "configmap": StateConfigMap(stored=before.stored),
-        "in_process_state": replace(before.in_process_state, unwritten=None, out_of_memory_pods={}),
+        "in_process_state": replace(before.in_process_state, state_being_stored=None, out_of_memory_pods={}),
     }
     mended = leaking(name="web-v2-0", successor=successor, used_memory=using(web_v2_0=used_mib), **known)
     assert not told(mended)

@@ -96,4 +96,4 @@ def test_problem_persists_across_a_restart_and_unrelated_changes(fields):
 def test_join_or_edit_clears_the_problem_and_this_is_stored(fields):
     plan = plan_of_new_process(**fields)
     assert not failing_pools(plan)
-    assert plan.in_process_state.unwritten is not None
+    assert plan.in_process_state.state_being_stored is not None
