@@ -39,20 +39,6 @@ class Selection(NamedTuple):
     """Why other nodes were rejected, by NodeClaim name. A node that is merely over its pool's budget has no entry."""
 
 
-class _Screening(NamedTuple):
-    """The simulated removal of all nodes at once, without maxNodes, maxPricePerHour and launchesPerMinute."""
-
-    viable: list[Candidate]
-    """The nodes that were not stuck, or only for lack of capacity, which a smaller set may avoid."""
-    blockers: dict[ClaimName, DisruptionBlocker]
-    """Why each stuck node was stuck."""
-
-    @property
-    def viable_best_first(self) -> list[Candidate]:
-        not_stuck = [c for c in self.viable if c.claim.name not in self.blockers]
-        return not_stuck + [c for c in self.viable if c.claim.name in self.blockers]
-
-
 def select_voluntary(
     plan: DisruptionPlanBuilder, reason: ReasonCode, unblocked: Sequence[Candidate], excluded_targets: Collection[str]
 ) -> Selection:
@@ -61,43 +47,69 @@ def select_voluntary(
     One irreplaceable node does not block the others. If a launch limit is in the way, fewer nodes are chosen. No pods
     are moved to the nodes named in ``excluded_targets``.
     """
-    preferred = plan.budgets.select_within_budgets(unblocked, reason)
-    simulation = plan.simulate(preferred, reason, excluded_targets=excluded_targets)
+    nodes = plan.budgets.select_within_budgets(unblocked, reason)
+    simulation = plan.simulate(nodes, reason, excluded_targets=excluded_targets)
     if not simulation.stuck:
-        return Selection(preferred, simulation, {})
-    return _select_other_or_fewer(plan, reason, unblocked, excluded_targets)
+        return Selection(nodes, simulation, {})
+    return _VoluntarySearch(plan, reason, excluded_targets).select_other_or_fewer(unblocked)
 
 
-def _select_other_or_fewer(
-    plan: DisruptionPlanBuilder, reason: ReasonCode, unblocked: Sequence[Candidate], excluded_targets: Collection[str]
-) -> Selection:
-    """Try the most promising nodes together, and then a few others one by one, until some can be replaced."""
-    screening = _screen_without_limits(plan, reason, unblocked)
-    promising = plan.budgets.select_within_budgets(screening.viable_best_first, reason)
-    alternatives = _alternatives_to(promising, screening.viable, plan, reason)
-    sets_to_try = [promising, *([c] for c in _worth_trying_alone(alternatives))] if promising else []
+class _VoluntarySearch(NamedTuple):
+    """Looks for other nodes to replace, after some of the first choice were stuck."""
 
-    blockers = dict(screening.blockers)
-    for nodes in sets_to_try:
-        attempt = _shrink_until_replaceable(plan, reason, nodes, excluded_targets)
+    plan: DisruptionPlanBuilder
+    reason: ReasonCode
+    excluded_targets: Collection[str]
+
+    def select_other_or_fewer(self, unblocked: Sequence[Candidate]) -> Selection:
+        """Try one set of nodes together, and then a few nodes alone, until some can be replaced."""
+        viable, blockers = self._screen(unblocked)
+        stuck_last = sorted(viable, key=lambda c: c.claim.name in blockers)
+        together = self.plan.budgets.select_within_budgets(stuck_last, self.reason)
+        if not together:
+            return Selection([], self.plan.empty_simulation(), blockers)
+
+        attempt = self._shrink_until_replaceable(together)
         if attempt.chosen:
             return _with_blockers_of_others(attempt, blockers)
         blockers |= attempt.blockers
-    not_tried = {c.claim.name: _not_tried_blocker(c) for c in alternatives if c.claim.name not in blockers}
-    return Selection([], plan.empty_simulation(), blockers | not_tried)
 
+        # The set's first node is skipped: halving ends with it alone. If it was dropped earlier, it is skipped too.
+        others = [c for c in viable if c is not together[0] and self._has_budget(c)]
+        for candidate in _worth_trying_alone(others):
+            attempt = self._shrink_until_replaceable([candidate])
+            if attempt.chosen:
+                return _with_blockers_of_others(attempt, blockers)
+            blockers |= attempt.blockers
+        not_tried = {c.claim.name: _not_tried_blocker(c) for c in others if c.claim.name not in blockers}
+        return Selection([], self.plan.empty_simulation(), blockers | not_tried)
 
-def _screen_without_limits(plan: DisruptionPlanBuilder, reason: ReasonCode, nodes: Sequence[Candidate]) -> _Screening:
-    stuck = plan.simulate(nodes, reason, apply_limits=False).stuck
-    viable = [c for c in nodes if c.claim.name not in stuck or stuck[c.claim.name].outlook is Outlook.TEMPORARY]
-    return _Screening(viable, {name: obstacle.blocker for name, obstacle in stuck.items()})
+    def _screen(self, nodes: Sequence[Candidate]) -> tuple[list[Candidate], dict[ClaimName, DisruptionBlocker]]:
+        """Simulate all nodes at once. Return those that may be replaceable in a smaller set, and why any was stuck.
 
+        This only rules out hopeless nodes, so it applies neither the launch limits nor ``excluded_targets``.
+        """
+        stuck = self.plan.simulate(nodes, self.reason, apply_limits=False).stuck
+        viable = [c for c in nodes if c.claim.name not in stuck or stuck[c.claim.name].outlook is Outlook.TEMPORARY]
+        return viable, {name: obstacle.blocker for name, obstacle in stuck.items()}
 
-def _alternatives_to(
-    promising: Sequence[Candidate], viable: Sequence[Candidate], plan: DisruptionPlanBuilder, reason: ReasonCode
-) -> list[Candidate]:
-    """Return the viable nodes that a budget allows, except the one that is left if ``promising`` is halved to one."""
-    return [c for c in viable if c not in promising[:1] and plan.budgets.find_blocker(c.pool, reason) is None]
+    def _has_budget(self, candidate: Candidate) -> bool:
+        return self.plan.budgets.find_blocker(candidate.pool, self.reason) is None
+
+    def _shrink_until_replaceable(self, nodes: list[Candidate]) -> Selection:
+        """Drop the stuck nodes, or the second half if all are stuck, until the rest can be replaced.
+
+        If even the last node is stuck, none is chosen, and the blockers are those of that last simulation.
+        """
+        while True:
+            simulation = self.plan.simulate(nodes, self.reason, excluded_targets=self.excluded_targets)
+            if not simulation.stuck:
+                return Selection(nodes, simulation, {})
+            not_stuck = [c for c in nodes if c.claim.name not in simulation.stuck]
+            nodes = not_stuck or nodes[: len(nodes) // 2]
+            if not nodes:
+                blockers = {name: obstacle.blocker for name, obstacle in simulation.stuck.items()}
+                return Selection([], self.plan.empty_simulation(), blockers)
 
 
 def _with_blockers_of_others(selection: Selection, blockers: Mapping[ClaimName, DisruptionBlocker]) -> Selection:
@@ -107,27 +119,10 @@ def _with_blockers_of_others(selection: Selection, blockers: Mapping[ClaimName, 
     return Selection(selection.chosen, selection.simulation, of_others)
 
 
-def _shrink_until_replaceable(
-    plan: DisruptionPlanBuilder, reason: ReasonCode, nodes: list[Candidate], excluded_targets: Collection[str]
-) -> Selection:
-    """Drop the stuck nodes, or the second half if all are stuck, until the rest can be replaced.
-
-    If even the last node is stuck, none is chosen, and the blockers are those of that last simulation.
-    """
-    while True:
-        simulation = plan.simulate(nodes, reason, excluded_targets=excluded_targets)
-        if not simulation.stuck:
-            return Selection(nodes, simulation, {})
-        not_stuck = [c for c in nodes if c.claim.name not in simulation.stuck]
-        nodes = not_stuck or nodes[: len(nodes) // 2]
-        if not nodes:
-            blockers = {name: obstacle.blocker for name, obstacle in simulation.stuck.items()}
-            return Selection([], plan.empty_simulation(), blockers)
-
-
 def _worth_trying_alone(nodes: Iterable[Candidate]) -> list[Candidate]:
     """Return the few nodes with the smallest pod requests, which are the most likely to be replaceable."""
-    return sorted(nodes, key=lambda c: c.disturbance)[:_MAX_SINGLE_NODE_TRIES]
+    smallest_requests_first = sorted(nodes, key=lambda c: c.disturbance)
+    return smallest_requests_first[:_MAX_SINGLE_NODE_TRIES]
 
 
 def _not_tried_blocker(candidate: Candidate) -> DisruptionBlocker:
