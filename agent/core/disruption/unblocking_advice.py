@@ -3,9 +3,17 @@
 A node can be removed only when none of its pods blocks it, so the advice for a pod depends on its neighbors: an edit
 is not suggested if another pod would keep the node anyway.
 
-A *fix* is a set of edits that help only together. One edit is special: the NodePool annotation allow-downtime. It
-lets consolidation interrupt every single-replica workload of the pool, so it is offered only as a last resort.
-The callers of ``blocking_workloads`` print that "last resort" below the messages from here.
+A *fix* is a tuple of edits that help only together, and a pod has a list of alternative fixes, such as
+``[(RELAX_PDB, ADD_PROBE), (RELAX_PDB, ALLOW_DOWNTIME)]``. The NodePool annotation allow-downtime lets consolidation
+interrupt every single-replica workload of the pool. So it is the *last resort*, which is printed below these messages.
+
+    The node needs   The pod's fixes                    The pod's rank
+    (anything)       []                                 NO_FIX
+    edits            [(ADD_PROBE,), ...]                OWN_EDITS
+    downtime         [(RELAX_PDB, ALLOW_DOWNTIME)]      OWN_EDITS_AND_DOWNTIME
+    downtime         [(ALLOW_DOWNTIME,)]                ONLY_DOWNTIME
+    downtime         [(ADD_PROBE,), (ALLOW_DOWNTIME,)]  BLOCKED_BY_NEIGHBOR
+    (has no fix)     [(ADD_PROBE,), ...]                BLOCKED_BY_NEIGHBOR
 """
 
 from enum import Enum, IntEnum, auto
@@ -27,7 +35,7 @@ from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod
 
 
-class _Rank(IntEnum):
+class Rank(IntEnum):
     """What it takes to unblock a workload's node, the most useful advice first."""
 
     OWN_EDITS = 0
@@ -42,17 +50,14 @@ class _NodeFix(Enum):
     """What it takes to unblock all pods of a node."""
 
     EDITS = auto()
-    """Edits of its workloads are enough."""
     DOWNTIME = auto()
-    """Some pod needs allow-downtime."""
     NONE = auto()
-    """Some pod has no fix."""
 
 
 class WorkloadAdvice(NamedTuple):
-    """What the user is told about a workload. The most useful advice sorts first."""
+    """What the user is told about a workload. Workloads with equal advice share a line; the most useful sorts first."""
 
-    rank: _Rank
+    rank: Rank
     cause_code: str
     """The short name of the workload's ``DowntimeCause``, such as "no-probe"."""
     message: str
@@ -61,7 +66,7 @@ class WorkloadAdvice(NamedTuple):
     @property
     def suggests_own_edits(self) -> bool:
         """Whether the user is asked to edit this workload."""
-        return self.rank in {_Rank.OWN_EDITS, _Rank.OWN_EDITS_AND_DOWNTIME}
+        return self.rank in {Rank.OWN_EDITS, Rank.OWN_EDITS_AND_DOWNTIME}
 
 
 class PodAdvice(NamedTuple):
@@ -71,7 +76,7 @@ class PodAdvice(NamedTuple):
     workload: str
     """As ``namespace/name``."""
     cause: DowntimeCause
-    advice: WorkloadAdvice
+    workload_advice: WorkloadAdvice
     suggests_disposable: bool
     """Whether to print the command that marks the workload as disposable, which allows the loss of its data."""
 
@@ -80,7 +85,7 @@ class NodeAdvice(NamedTuple):
     """What would unblock one node."""
 
     node: Candidate
-    pods: list[PodAdvice]
+    pod_advice: list[PodAdvice]
     is_editable: bool
     """Whether edits of its workloads unblock it without any downtime."""
     downtime_helps: bool
@@ -89,7 +94,7 @@ class NodeAdvice(NamedTuple):
     @property
     def needs_joint_edits(self) -> bool:
         """Whether several workloads must be edited."""
-        return len({pod.workload for pod in self.pods if pod.advice.suggests_own_edits}) > 1
+        return len({each.workload for each in self.pod_advice if each.workload_advice.suggests_own_edits}) > 1
 
 
 class _BlockingPod(NamedTuple):
@@ -103,13 +108,14 @@ class _BlockingPod(NamedTuple):
         return self.fixes[0]
 
     @property
-    def edits_besides_downtime(self) -> SuggestedFix:
+    def edits_with_downtime(self) -> SuggestedFix:
         """The edits that it still needs once the pool has allow-downtime."""
-        return tuple(edit for edit in self.fixes[-1] if edit is not SuggestedEdit.ALLOW_DOWNTIME)
+        last_resort = self.fixes[-1]
+        return tuple(edit for edit in last_resort if edit is not SuggestedEdit.ALLOW_DOWNTIME)
 
     @property
-    def has_alternative_fixes(self) -> bool:
-        return len(self.fixes) > 1
+    def only_downtime_helps(self) -> bool:
+        return len(self.fixes) == 1 and not self.edits_with_downtime
 
 
 def advise_on_node(cluster: ClusterState, node: Candidate) -> NodeAdvice | None:
@@ -124,7 +130,7 @@ def advise_on_node(cluster: ClusterState, node: Candidate) -> NodeAdvice | None:
     downtime_alone_suffices = all((SuggestedEdit.ALLOW_DOWNTIME,) in blocking.fixes for blocking in blocking_pods)
     return NodeAdvice(
         node,
-        pods=[_advise_on_pod(cluster, blocking, node_fix) for blocking in blocking_pods],
+        pod_advice=[_advise_on_pod(cluster, blocking, node_fix) for blocking in blocking_pods],
         is_editable=node_fix is _NodeFix.EDITS,
         downtime_helps=node_fix is _NodeFix.DOWNTIME or downtime_alone_suffices,
     )
@@ -146,19 +152,16 @@ def _advise_on_pod(cluster: ClusterState, blocking: _BlockingPod, node_fix: _Nod
     return PodAdvice(blocking.pod, workload, blocking.cause, advice, suggests_disposable)
 
 
-def _rank_and_message(blocking: _BlockingPod, node_fix: _NodeFix) -> tuple[_Rank, str]:
+def _rank_and_message(blocking: _BlockingPod, node_fix: _NodeFix) -> tuple[Rank, str]:
     explanation = blocking.cause.explanation
     if not blocking.fixes:
-        return _Rank.NO_FIX, f"{explanation}, and {NO_EDIT}"
-    match node_fix:
-        case _NodeFix.EDITS:
-            return _Rank.OWN_EDITS, format_fixes(select_fixes(blocking.fixes))
-        case _NodeFix.DOWNTIME if blocking.edits_besides_downtime:
-            edits = format_fixes([blocking.edits_besides_downtime])
-            return _Rank.OWN_EDITS_AND_DOWNTIME, f"only together with the last resort below, {edits}"
-        case _NodeFix.DOWNTIME if not blocking.has_alternative_fixes:
-            return _Rank.ONLY_DOWNTIME, f"{explanation}, so only the last resort below unblocks its node"
-        case _NodeFix.DOWNTIME | _NodeFix.NONE:
-            # This pod could do without allow-downtime, or has a fix. A neighbor could not, or has none.
-            message = "editing this workload is not enough, because another workload also blocks the node's removal"
-            return _Rank.BLOCKED_BY_NEIGHBOR, message
+        return Rank.NO_FIX, f"{explanation}, and {NO_EDIT}"
+    if node_fix is _NodeFix.EDITS:
+        return Rank.OWN_EDITS, format_fixes(select_fixes(blocking.fixes))
+    if node_fix is _NodeFix.DOWNTIME and blocking.edits_with_downtime:
+        edits = format_fixes([blocking.edits_with_downtime])
+        return Rank.OWN_EDITS_AND_DOWNTIME, f"only together with the last resort below, {edits}"
+    if node_fix is _NodeFix.DOWNTIME and blocking.only_downtime_helps:
+        return Rank.ONLY_DOWNTIME, f"{explanation}, so only the last resort below unblocks its node"
+    message = "editing this workload is not enough, because another workload also blocks the node's removal"
+    return Rank.BLOCKED_BY_NEIGHBOR, message
