@@ -9,6 +9,7 @@ other nodes. A node with a deadline (from terminationGracePeriod) does not wait,
 """
 
 from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Set as AbstractSet
 from datetime import datetime
 from typing import Final
 
@@ -26,53 +27,64 @@ from agent.model.kubernetes import Pod
 from agent.model.names import NodeName
 
 _MAX_SIMULATIONS: Final = 8
-"""In one cycle, outside capacity is sought for at most this many nodes, smallest pod requests first."""
+"""In one cycle, outside capacity is sought for at most this many nodes."""
 
 
-class OngoingEvictions:
-    """Tracks the pods that are about to be evicted anywhere in the cluster."""
+class EvictionTurns:
+    """Decides which nodes may be drained together.
 
-    def __init__(self, cluster: ClusterState, draining_nodes: Iterable[NodeName]) -> None:
-        self._cluster = cluster
-        pods: list[Pod] = []
+    The caller drains ``priority_node``, if there is one. For each other node it asks ``find_blocker``, and calls
+    ``add`` if it drains the node.
+    """
+
+    def __init__(
+        self, plan: DisruptionPlanBuilder, draining_nodes: Iterable[NodeName], unblocked: Sequence[Candidate]
+    ) -> None:
+        """``unblocked`` are the nodes to close that nothing blocks, unless some of their pods cannot stay pending."""
+        cluster = self._cluster = plan.cluster
+        draining_pods: list[Pod] = []
         for name in sorted(draining_nodes):
-            pods += filter(is_reschedulable, cluster.pods_by_node.get(name, ()))
+            draining_pods += filter(is_reschedulable, cluster.pods_by_node.get(name, ()))
+        self._evicted_by_pdb: dict[str, list[Pod]] = {}
+        self.add(draining_pods)
 
-        self.drains_need_outside_capacity: Final = find_violated_pdb(cluster, pods) is not None
-        """Whether a PDB cannot spare all pods of the ``draining_nodes`` at once, so that some must start elsewhere."""
-        self.pods_by_pdb: dict[str, list[Pod]] = {}
-        """The pods whose eviction counts against a PDB, by the PDB's key."""
-        self.add(pods)
+        # If a PDB cannot spare all of these pods at once, some must start elsewhere. One drain at a time may need that.
+        earlier_drains_need_capacity = find_violated_pdb(cluster, draining_pods) is not None
+        self.priority_node: Final = (
+            None if earlier_drains_need_capacity else _find_priority_node(plan, unblocked, self._evicted_by_pdb.keys())
+        )
+        # `add` never changes this, because no node but the priority node relies on outside capacity.
+        self._is_capacity_taken: Final = earlier_drains_need_capacity or self.priority_node is not None
 
     def add(self, pods: Collection[Pod]) -> None:
-        """Count these pods against their PDBs."""
+        """Count the eviction of these pods against their PDBs."""
         for pdb_key, pdb_pods in pods_counted_by_pdbs(self._cluster, pods).items():
-            self.pods_by_pdb.setdefault(pdb_key, []).extend(pdb_pods)
+            self._evicted_by_pdb.setdefault(pdb_key, []).extend(pdb_pods)
 
-    def find_blocker(self, candidate: Candidate, *, has_priority_node: bool) -> DisruptionBlocker | None:
+    def find_blocker(self, candidate: Candidate) -> DisruptionBlocker | None:
         """Return a blocker if the node has to wait for the pods of other nodes, else None."""
-        conflicts_with_others = (
-            has_priority_node
-            or self.drains_need_outside_capacity
-            or find_violated_pdb(self._cluster, candidate.pods, self.pods_by_pdb) is not None
-        )
-        if conflicts_with_others and blocker_override_deadline(self._cluster, candidate, CLOSED) is None:
-            message = "the pods of other nodes are evicted first"
-            return DisruptionBlocker(f"NodePool {candidate.pool.name}", message, kind=BlockerKind.REPLICAS)
-        return None
+        if (
+            not self._is_capacity_taken
+            and find_violated_pdb(self._cluster, candidate.pods, self._evicted_by_pdb) is None
+        ):
+            return None
+        has_deadline = blocker_override_deadline(self._cluster, candidate, CLOSED) is not None
+        if has_deadline:
+            return None
+        message = "the pods of other nodes are evicted first"
+        return DisruptionBlocker(f"NodePool {candidate.pool.name}", message, kind=BlockerKind.REPLICAS)
 
 
-def find_priority_node(
-    plan: DisruptionPlanBuilder, unblocked: Sequence[Candidate], evictions: OngoingEvictions
+def _find_priority_node(
+    plan: DisruptionPlanBuilder, unblocked: Sequence[Candidate], pdbs_of_drains: AbstractSet[str]
 ) -> Candidate | None:
     """Return a node that can be removed only because some of its pods fit on nodes that stay, or None."""
-    if evictions.drains_need_outside_capacity:
-        return None  # only one node at a time may depend on it
     cluster = plan.cluster
     closing_names = {c.node.name for c in unblocked}
     needing_capacity = (c for c in unblocked if not _can_stay_pending(cluster, c, c.pods))
-    eligible = [c for c in needing_capacity if _may_become_priority_node(plan, c, evictions)]
-    for candidate in sorted(eligible, key=lambda c: c.disturbance)[:_MAX_SIMULATIONS]:
+    eligible = [c for c in needing_capacity if _may_become_priority_node(plan, c, pdbs_of_drains)]
+    smallest_requests_first = sorted(eligible, key=lambda c: c.disturbance)
+    for candidate in smallest_requests_first[:_MAX_SIMULATIONS]:
         simulation = plan.simulate([candidate], CLOSED, excluded_targets=closing_names)
         pending_pods = [pod for pod in candidate.pods if pod.key in simulation.unschedulable_pods]
         if _can_stay_pending(cluster, candidate, pending_pods):
@@ -81,12 +93,15 @@ def find_priority_node(
 
 
 def _can_stay_pending(cluster: ClusterState, candidate: Candidate, pods: Collection[Pod]) -> bool:
+    """Return whether PDBs and the EBS CSI driver can spare these pods of the node until its pool opens."""
     return overnight_blocker(cluster, candidate, pending_pods=pods) is None
 
 
-def _may_become_priority_node(plan: DisruptionPlanBuilder, candidate: Candidate, evictions: OngoingEvictions) -> bool:
-    own_pdbs = pods_counted_by_pdbs(plan.cluster, candidate.pods)
-    shares_pdb_with_drain = not evictions.pods_by_pdb.keys().isdisjoint(own_pdbs)
+def _may_become_priority_node(
+    plan: DisruptionPlanBuilder, candidate: Candidate, pdbs_of_drains: AbstractSet[str]
+) -> bool:
+    """Return whether the node can be drained at once. Its PDBs are checked for it alone, so no drain may share one."""
+    shares_pdb_with_drain = not pdbs_of_drains.isdisjoint(pods_counted_by_pdbs(plan.cluster, candidate.pods))
     if shares_pdb_with_drain or _was_tried_tonight(candidate, plan.cluster.snapshot.now):
         return False
     return plan.budgets.find_blocker(candidate.pool, CLOSED) is None
