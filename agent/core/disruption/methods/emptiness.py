@@ -5,12 +5,13 @@ empty node is not removed if it was launched for pods that have yet to arrive, i
 that the user has asked for), if its NodePool is static (has ``spec.replicas``), or if it is a load balancer's last
 target.
 
-This method needs no simulation, because no pod has to move.
+The wait is shortened to ``_MAX_WAIT_AT_LIMIT`` while the node counts against a limit, such as maxNodes, that leaves
+pods pending. This method needs no simulation, because no pod has to move.
 """
 
 from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Final, override
 
 from agent.core.disruption.methods.method import DisruptionMethod
@@ -19,7 +20,7 @@ from agent.core.disruption.plan_builder import DisruptionPlanBuilder
 from agent.core.disruption.simulation.endless_drains import last_target_blocker
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.node_blockers import find_blockers, find_first_blocker
+from agent.core.disruption_blockers.node_blockers import find_blockers
 from agent.core.draining.pod_destinations import CAP_CODES
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
@@ -67,13 +68,13 @@ class EmptinessMethod(DisruptionMethod):
         if not empty_nodes or _has_pod_awaiting_scheduler(plan.cluster):
             return
 
-        limited_pools = _pools_at_limit(plan)
+        done_waiting = _past_shortened_wait(plan, empty_nodes)
         chosen: list[Candidate] = []
-        removed_names = set(plan.disrupted)
+        removed_names = set(plan.disrupted)  # has both Node and NodeClaim names; only the Node names are looked up
         for candidate in empty_nodes:
-            if recheck_at := _end_of_shortened_wait(plan, candidate):
-                plan.findings.recheck_times.append(recheck_at)
-            if blocker := _current_blocker(plan, candidate, removed_names, limited_pools):
+            if plan.scheduled.failures and candidate.idle_since is not None:  # its wait may be shortened
+                plan.findings.recheck_times.append(candidate.idle_since + _MAX_WAIT_AT_LIMIT)
+            if blocker := _current_blocker(plan, candidate, removed_names, has_waited=candidate in done_waiting):
                 plan.findings.record_blocker(candidate.node.name, blocker, self.reason)
                 continue
             plan.use_budget(candidate, self.reason)
@@ -101,12 +102,12 @@ def _removable_nodes(plan: DisruptionPlanBuilder, candidates: Sequence[Candidate
 
 
 def _current_blocker(
-    plan: DisruptionPlanBuilder, candidate: Candidate, removed_names: AbstractSet[str], limited_pools: set[str]
+    plan: DisruptionPlanBuilder, candidate: Candidate, removed_names: AbstractSet[str], *, has_waited: bool
 ) -> DisruptionBlocker | None:
     """Return what blocks the node now: its gang, a rule, being a load balancer's last target, or the budget."""
     return (
         plan.gang_blockers.get(candidate.claim.name)
-        or _rule_blocker(plan, candidate, limited_pools)
+        or _first_rule_blocker(plan.cluster, candidate, has_waited=has_waited)
         or last_target_blocker(plan.cluster, candidate, removed_names)
         # Nodes that have long been NotReady use up the budget only for other NotReady nodes.
         or plan.budgets.find_blocker(candidate.pool, EmptinessMethod.reason, is_ready=candidate.node.ready == "True")
@@ -114,27 +115,23 @@ def _current_blocker(
 
 
 def _has_lasting_blocker(plan: DisruptionPlanBuilder, candidate: Candidate) -> bool:
-    """Return whether one of the four checks of ``_current_blocker`` blocks the node with no end in sight."""
-    if candidate.claim.name in plan.gang_blockers:
-        return True
-    blocker = last_target_blocker(plan.cluster, candidate, plan.disrupted)
-    blocker = blocker or find_first_blocker(plan.cluster, candidate, EmptinessMethod.reason)
-    if blocker is not None and not blocker.is_temporary:
-        return True
-    return plan.budgets.size(candidate.pool, EmptinessMethod.reason) <= 0
+    """Return whether the node is blocked with no end in sight. Has one line for each check of ``_current_blocker``."""
+    # Only the first rule counts. A lasting rule behind a temporary one is noticed when the temporary one has ended.
+    rule_blocker = _first_rule_blocker(plan.cluster, candidate, has_waited=False)
+    return (
+        candidate.claim.name in plan.gang_blockers
+        or (rule_blocker is not None and not rule_blocker.is_temporary)
+        or last_target_blocker(plan.cluster, candidate, plan.disrupted) is not None
+        or plan.budgets.size(candidate.pool, EmptinessMethod.reason) <= 0  # a budget that is only in use frees up
+    )
 
 
-def _rule_blocker(
-    plan: DisruptionPlanBuilder, candidate: Candidate, limited_pools: set[str]
-) -> DisruptionBlocker | None:
-    """Return the first of ``find_blockers``. In ``limited_pools``, consolidateAfter ends with the shortened wait."""
-    wait_ends_at = _end_of_shortened_wait(plan, candidate)
-    has_waited = wait_ends_at is not None and wait_ends_at <= plan.cluster.snapshot.now
-    is_wait_cut_short = has_waited and candidate.pool.name in limited_pools
-    for blocker in find_blockers(plan.cluster, candidate, EmptinessMethod.reason):
-        # `consolidateAfter: Never` has no end time, and is never cut short.
+def _first_rule_blocker(cluster: ClusterState, candidate: Candidate, *, has_waited: bool) -> DisruptionBlocker | None:
+    """Return the first blocker from the rules that all methods share. ``has_waited`` skips consolidateAfter."""
+    for blocker in find_blockers(cluster, candidate, EmptinessMethod.reason):
+        # `consolidateAfter: Never` has no end time, and is never skipped.
         is_finite_wait = blocker.kind is BlockerKind.CONSOLIDATE_AFTER and blocker.until is not None
-        if not (is_finite_wait and is_wait_cut_short):
+        if not (is_finite_wait and has_waited):
             return blocker
     return None
 
@@ -158,11 +155,11 @@ def why_never_consolidated(candidate: Candidate) -> str:
     return f"it reserves capacity for {min(headroom_pods)}{more}"
 
 
-def _end_of_shortened_wait(plan: DisruptionPlanBuilder, candidate: Candidate) -> datetime | None:
-    """Return when the node will have been empty for ``_MAX_WAIT_AT_LIMIT``. None while no pod is unschedulable."""
-    if candidate.idle_since is None or not plan.scheduled.failures:
-        return None
-    return candidate.idle_since + _MAX_WAIT_AT_LIMIT
+def _past_shortened_wait(plan: DisruptionPlanBuilder, nodes: Sequence[Candidate]) -> set[Candidate]:
+    """Return the nodes of pools at a limit that have been empty for ``_MAX_WAIT_AT_LIMIT``."""
+    limited_pools = _pools_at_limit(plan)
+    cutoff = plan.cluster.snapshot.now - _MAX_WAIT_AT_LIMIT
+    return {c for c in nodes if c.pool.name in limited_pools and c.idle_since is not None and c.idle_since <= cutoff}
 
 
 def _pools_at_limit(plan: DisruptionPlanBuilder) -> set[str]:
