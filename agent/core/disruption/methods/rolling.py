@@ -5,7 +5,7 @@ together (a PodGroup). Its affected nodes are disrupted together or not at all, 
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple, override
+from typing import Final, override
 
 from agent.core.disruption.methods.method import DisruptionMethod
 from agent.core.disruption.node_selection import Selection, select_voluntary
@@ -26,16 +26,12 @@ _MAX_FAILED_GANG_SIMULATIONS: Final = 8
 """After this many gangs whose pods fit nowhere else, no further gang is simulated in the same cycle."""
 
 
-class _AfterGangs(NamedTuple):
-    """The affected nodes that were not disrupted with a gang."""
-
-    blockers: dict[ClaimName, DisruptionBlocker]
-    """For each blocked node, its own blocker, or else that of its gang."""
-    unblocked: list[Candidate]
-
-
 class RollingMethod(DisruptionMethod):
-    """A subclass implements ``why_disrupt``. A node is drained only when its replacement is ready."""
+    """Drains each affected node only when its replacement is ready.
+
+    A subclass implements ``why_disrupt``, which returns a message for an affected node and None for any other. The
+    inherited ``_messages_by_claim`` and ``_blockers_by_claim`` collect the results of that and of ``find_blocker``.
+    """
 
     def excluded_targets(self, cluster: ClusterState, affected: Sequence[Candidate]) -> set[str]:
         """Return the names of the ``affected`` nodes that must get no pods from the others, even as a last resort."""
@@ -47,37 +43,42 @@ class RollingMethod(DisruptionMethod):
         """Disrupt whole gangs, which have the first claim on the budgets, and then the other nodes."""
         messages = self._messages_by_claim(plan.cluster, candidates)
         affected = sorted((c for c in candidates if c.claim.name in messages), key=_disruption_order)
-        rest = self._disrupt_gangs(plan, affected, messages)
+        groups = group_by_shared_gangs(affected)  # leaves out the nodes without a gang
+        blockers = _with_gang_blockers(plan, groups, self._blockers_by_claim(plan.cluster, affected))
+
+        # An unblocked gang with only one affected node is left to `_disrupt_single_nodes`.
+        unblocked_groups = [g for g in groups if len(g) > 1 and not any(c.claim.name in blockers for c in g)]
+        # On any affected node, a gang would have to restart again. So it avoids them all, not just `excluded_targets`.
+        blockers |= self._disrupt_groups(plan, unblocked_groups, messages, {c.node.name for c in affected})
         for candidate in affected:
-            if blocker := rest.blockers.get(candidate.claim.name):
+            if blocker := blockers.get(candidate.claim.name):
                 plan.findings.record_blocker(candidate.node.name, blocker, self.reason)
-        self._disrupt_single_nodes(plan, rest.unblocked, messages, self.excluded_targets(plan.cluster, affected))
 
-    def _disrupt_gangs(
-        self, plan: DisruptionPlanBuilder, affected: Sequence[Candidate], messages: Mapping[ClaimName, str]
-    ) -> _AfterGangs:
-        """Disrupt the gangs that have several affected nodes, if nothing blocks them. Return the other nodes."""
-        own_blockers = self._blockers_by_claim(plan.cluster, affected)
-        candidate_names = {c.node.name for c in plan.candidates}
-        gang_blockers: dict[ClaimName, DisruptionBlocker] = {}
+        single_nodes = [c for c in affected if c.claim.name not in blockers and c.claim.name not in plan.disrupted]
+        self._disrupt_single_nodes(plan, single_nodes, messages, self.excluded_targets(plan.cluster, affected))
+
+    def _disrupt_groups(
+        self,
+        plan: DisruptionPlanBuilder,
+        groups: Sequence[Sequence[Candidate]],
+        messages: Mapping[ClaimName, str],
+        excluded_targets: set[NodeName],
+    ) -> dict[ClaimName, DisruptionBlocker]:
+        """Disrupt each group that can be replaced within the budgets. Return a blocker for each node of the others."""
+        blockers: dict[ClaimName, DisruptionBlocker] = {}
         failed_simulations = 0
-        for group in group_by_shared_gangs(affected):
-            blocker = _gang_blocker(plan.cluster, group, own_blockers, candidate_names)
-            if blocker is None and len(group) == 1:
-                continue  # disrupted like a node without a gang
-            blocker = blocker or self._limit_blocker(plan, group, failed_simulations)
-            if blocker is None:
-                simulation = plan.simulate(group, self.reason, excluded_targets={c.node.name for c in affected})
-                if not simulation.stuck:
-                    plan.disrupt(group, self.reason, messages, simulation)
-                    continue
+        for group in groups:
+            claim_names = [c.claim.name for c in group]
+            if limit_blocker := self._limit_blocker(plan, group, failed_simulations):
+                blockers |= dict.fromkeys(claim_names, limit_blocker)
+                continue
+            simulation = plan.simulate(group, self.reason, excluded_targets=excluded_targets)
+            if simulation.stuck:
                 failed_simulations += 1
-                blocker = as_group_blocker(group, simulation.first_blocker())
-            gang_blockers |= {c.claim.name: blocker for c in group}
-
-        blockers = gang_blockers | own_blockers
-        unblocked = [c for c in affected if c.claim.name not in blockers and c.claim.name not in plan.disrupted]
-        return _AfterGangs(blockers, unblocked)
+                blockers |= dict.fromkeys(claim_names, as_group_blocker(group, simulation.first_blocker()))
+            else:
+                plan.disrupt(group, self.reason, messages, simulation)
+        return blockers
 
     def _limit_blocker(
         self, plan: DisruptionPlanBuilder, group: Sequence[Candidate], failed_simulations: int
@@ -103,8 +104,9 @@ class RollingMethod(DisruptionMethod):
         waiting = [c for c in unblocked if c.claim.name not in plan.disrupted]
         for candidate in waiting:
             # The chosen nodes may have used up the budgets, which now block the others.
-            blocker = selection.blockers.get(candidate.claim.name)
-            if blocker := blocker or plan.budgets.find_blocker(candidate.pool, self.reason):
+            rejection = selection.blockers.get(candidate.claim.name)
+            blocker = rejection or plan.budgets.find_blocker(candidate.pool, self.reason)
+            if blocker is not None:
                 plan.findings.record_blocker(candidate.node.name, blocker, self.reason)
 
     def _select_avoiding_next_in_line(
@@ -114,14 +116,29 @@ class RollingMethod(DisruptionMethod):
 
         Those nodes are disrupted next, so a pod that moved there would be evicted twice.
         """
-        next_in_line: set[str] = set()
-        if len(plan.budgets.select_within_budgets(unblocked, self.reason)) < len(unblocked):
+        all_within_budgets = len(plan.budgets.select_within_budgets(unblocked, self.reason)) == len(unblocked)
+        if not all_within_budgets:
             next_in_line = {c.node.name for c in unblocked}  # the nodes that get chosen take no pods anyway
-        selection = select_voluntary(plan, self.reason, unblocked, next_in_line | excluded_targets)
-        if next_in_line and selection.blockers and not selection.chosen:
-            # No node can be launched for the pods, so they may use the nodes that are next in line after all.
-            return select_voluntary(plan, self.reason, unblocked, excluded_targets)
-        return selection
+            selection = select_voluntary(plan, self.reason, unblocked, next_in_line | excluded_targets)
+            is_stuck_without_them = bool(selection.blockers) and not selection.chosen
+            if not is_stuck_without_them:
+                return selection
+        return select_voluntary(plan, self.reason, unblocked, excluded_targets)
+
+
+def _with_gang_blockers(
+    plan: DisruptionPlanBuilder,
+    groups: Sequence[Sequence[Candidate]],
+    own_blockers: Mapping[ClaimName, DisruptionBlocker],
+) -> dict[ClaimName, DisruptionBlocker]:
+    """Return, for each blocked node, its own blocker, or else that of its group."""
+    blockers = dict(own_blockers)
+    candidate_names = {c.node.name for c in plan.candidates}
+    for group in groups:
+        if blocker := _gang_blocker(plan.cluster, group, own_blockers, candidate_names):
+            for candidate in group:
+                blockers.setdefault(candidate.claim.name, blocker)
+    return blockers
 
 
 def _gang_blocker(
