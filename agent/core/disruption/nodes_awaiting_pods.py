@@ -108,6 +108,7 @@ def _reserved_replacements(cluster: ClusterState, scheduled: SchedulingResult) -
     if not moving:
         return frozenset()
 
+    # `placement.claim` is set only for a NodeClaim that is still launching.
     claims_with_placements = {placement.claim for placement in scheduled.placements}
     reserved: set[str] = set()
     for claim in cluster.snapshot.claims:

@@ -99,7 +99,8 @@ class DisruptionPlanBuilder:
     ) -> RemovalSimulation:
         """Simulate the removal of these nodes. Return where their pods would run, and which nodes would be launched.
 
-        This changes no decision. Pods that fit nowhere are reported in ``findings.unschedulable_pods``.
+        This changes no decision. Pods that would not even fit on a new node are added to
+        ``findings.unschedulable_pods``, unless launches are ruled out or the reason is an optional consolidation.
 
         Args:
             candidates: The nodes to remove.

@@ -49,6 +49,7 @@ def _recovery_times(cluster: ClusterState, pod: Pod) -> Iterator[datetime]:
         opens_at = _reopening_time(pool, pod, cluster.snapshot.now)
         if opens_at is None or not may_run_in(pod, pool):
             continue
+        # `once` caches the result for this cycle by its arguments, so it gets the pool's name as the key.
         if recovered_at := cluster.once(_last_start_of_waiting_pods, pool.name, opens_at):
             yield recovered_at
 

@@ -33,7 +33,10 @@ _MAX_UTILIZATION_TO_SHRINK: Final = 0.5
 _MIN_NODES_PER_POOL: Final = 2
 """Consolidation keeps replicas on two nodes, so a pool's last two can only shrink."""
 _BATCH_SIZE: Final = 25
-"""A larger pool is estimated in batches of this many nodes, so that the time grows only linearly with its size."""
+"""A larger pool is estimated in batches of this many nodes, so that the time grows only linearly with its size.
+
+Each batch is treated like a pool of its own, and so keeps ``_MIN_NODES_PER_POOL`` nodes.
+"""
 
 
 class _Load(NamedTuple):

@@ -73,8 +73,8 @@ def _workload_pods(cluster: ClusterState, node_name: NodeName) -> list[Pod]:
 def database_blocker(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
     """Return a blocker if the node has a database that unfinished Jobs may need, else None."""
     if candidate.must_finish_pods:
-        # A node with unfinished Jobs of its own gets here only if it has a deadline, which counts from the start of
-        # its drain. So the drain must begin.
+        # The node has unfinished Jobs of its own. They block it (`blocked_by_unrepeatable_work`) unless it has a
+        # deadline, which counts from the start of its drain. So the drain must begin.
         return None
     message = why_database_is_needed(cluster, candidate.pool, candidate.pods)
     return DisruptionBlocker(f"NodePool {candidate.pool.name}", message, kind=BlockerKind.REPLICAS) if message else None

@@ -18,7 +18,10 @@ from agent.model.names import ClaimName
 
 
 class ForcefulMethod(DisruptionMethod):
-    """A subclass implements ``why_disrupt``. ``disrupt`` calls ``_affected_nodes`` and then ``_simulate``."""
+    """Disrupts all nodes that its reason applies to at once.
+
+    A subclass implements ``why_disrupt``, and may override ``_affected_nodes`` and ``_simulate``.
+    """
 
     @property
     def drains_immediately(self) -> bool:

@@ -78,8 +78,9 @@ class DisruptionMethod(ABC):
     def disrupt(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
         """Add to the plan each node that can be disrupted now for this reason, and record what blocks the others.
 
-        ``candidates`` is the part of ``plan.candidates`` that is still open to this method. Later steps, such as
-        ``terminate_first`` and the warnings, find their nodes by the blockers in ``plan.findings``.
+        ``candidates`` are the ``plan.candidates`` that no earlier method has disrupted. Consolidation also gets none
+        that a forceful method applies to. Later steps, such as ``terminate_first`` and the warnings, find their nodes
+        by the blockers in ``plan.findings``.
         """
 
     def fall_back(self, plan: DisruptionPlanBuilder, candidates: Sequence[Candidate]) -> None:
