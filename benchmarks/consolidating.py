@@ -101,7 +101,7 @@ def waiting() -> Iterator[Row]:
         while not search.done():
             beside.append(_seconds(cycle))
     answer = msgspec.msgpack.decode(search.result(), type=ConsolidationResult)
-    taken = [_seconds(msgspec.structs.replace(cycle, consolidated=answer)) for _ in range(3)]
+    taken = [_seconds(msgspec.structs.replace(cycle, search_result=answer)) for _ in range(3)]
     inside = [_seconds(msgspec.structs.replace(cycle, consolidate=True)) for _ in range(3)]
     what = f"one new pod, {BESIDE.nodes:,} nodes with {len(fleet.pods):,} pods: decision time"
     yield Row(what, tuple(alone), "s")

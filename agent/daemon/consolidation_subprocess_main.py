@@ -33,7 +33,7 @@ def search(encoded_snapshot: bytes) -> bytes:
     """
     snapshot = msgspec.msgpack.decode(encoded_snapshot, type=Snapshot)
     # The daemon's own snapshots have the search turned off, and may carry an earlier search's result.
-    snapshot = msgspec.structs.replace(snapshot, consolidate=True, consolidated=None)
+    snapshot = msgspec.structs.replace(snapshot, consolidate=True, search_result=None)
     plan = decide(snapshot, tolerant=True)
     # A tolerant decision records every exception as a bug, but reaching the memory limit is not one.
     if any(bug.error == MemoryError.__name__ for bug in plan.internal_errors):

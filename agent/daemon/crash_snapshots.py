@@ -78,10 +78,10 @@ class CrashRecorder:
 
 def _replayable(snapshot: Snapshot, bug: InternalError) -> Snapshot:
     """Return the snapshot whose decision hits the bug, even if that came from the subprocess's consolidation search."""
-    search_result = snapshot.consolidated
+    search_result = snapshot.search_result
     if search_result is not None and bug not in search_result.internal_errors:
         return snapshot  # the bug may depend on this result, which a new search would replace
-    return msgspec.structs.replace(snapshot, consolidate=True, consolidated=None)
+    return msgspec.structs.replace(snapshot, consolidate=True, search_result=None)
 
 
 def _file_name(bug: InternalError) -> str:

@@ -127,7 +127,7 @@ class Daemon:
     def cycle(self, there: Snapshot, after: timedelta | float = 0.0) -> Plan:
         self.now += after if isinstance(after, timedelta) else timedelta(seconds=after)
         found = self.consolidating.take_result()
-        seen = msgspec.structs.replace(there, now=self.now, consolidate=False, consolidated=found)
+        seen = msgspec.structs.replace(there, now=self.now, consolidate=False, search_result=found)
         plan = self.consolidating.annotate(decide(seen))
         self.consolidating.start_if_due(seen, plan)
         return plan

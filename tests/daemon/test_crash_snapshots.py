@@ -44,9 +44,9 @@ def test_error_is_still_reported_if_its_snapshot_cannot_be_written() -> None:
 def test_snapshot_repeats_the_consolidation_search_only_if_the_error_came_from_it(tmp_path: Path) -> None:
     in_search, in_cycle = InternalError("search", "broken"), InternalError("validation", "broken")
     result = ConsolidationResult(internal_errors=(in_search,))
-    world = snapshot(consolidate=False, consolidated=result)
+    world = snapshot(consolidate=False, search_result=result)
 
     plan = CrashRecorder(tmp_path).annotate(world, Plan(NOW, internal_errors=(in_search, in_cycle)))
 
     saved = [snapshot_file.decode(Path(error.file).read_text()) for error in plan.internal_errors]
-    assert [(one.consolidate, one.consolidated) for one in saved] == [(True, None), (False, result)]
+    assert [(one.consolidate, one.search_result) for one in saved] == [(True, None), (False, result)]

@@ -17,7 +17,7 @@ from agent.model.names import ClaimName, PodKey
 from agent.model.reasons import BlockedNode, ReasonCode
 
 
-class ConsolidationFindings(msgspec.Struct, frozen=True):
+class ConsolidationFindings(msgspec.Struct):
     """What consolidation has found out in this cycle, apart from its disruptions. Empty if it has not run."""
 
     consolidatable: tuple[ClaimName, ...] = ()

@@ -83,10 +83,10 @@ class Snapshot(msgspec.Struct, frozen=True, omit_defaults=True):
     consolidate: bool = True
     """Whether this decision searches for consolidations itself.
 
-    If False, it uses ``consolidated``, or repeats the last result while that is None. The daemon runs the search in
+    If False, it uses ``search_result``, or repeats the last result while that is None. The daemon runs the search in
     another process, because it is by far the slowest step.
     """
-    consolidated: ConsolidationResult | None = None
+    search_result: ConsolidationResult | None = msgspec.field(default=None, name="consolidated")
     """The result of a consolidation search on an earlier snapshot."""
 
     # Nodes, pods and Karpenter's objects.

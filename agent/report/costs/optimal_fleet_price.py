@@ -77,7 +77,7 @@ def fresh_packing(snapshot: Snapshot, plan: Plan) -> PackingComparison:
 def _plan_next_consolidation(snapshot: Snapshot) -> _NextConsolidation:
     """Return what the next consolidation saves, or why there is none."""
     # Make the decision search for a consolidation now, instead of using the daemon's last result.
-    snapshot = msgspec.structs.replace(snapshot, consolidate=True, consolidated=None, provision=True, busy=())
+    snapshot = msgspec.structs.replace(snapshot, consolidate=True, search_result=None, provision=True, busy=())
     plan = decide(snapshot)
     saving = sum(
         action.savings_nano_usd

@@ -127,7 +127,7 @@ def _forecast_saving(cluster: ClusterState, excluded_pools: Collection[str]) -> 
 
     # Both forecasts consolidate, even if Joinery is paused at the moment.
     unpaused = replace(snapshot.configmap, paused=False)
-    baseline = replace(snapshot, configmap=unpaused, provision=True, disrupt=True, consolidate=True, consolidated=None)
+    baseline = replace(snapshot, configmap=unpaused, provision=True, disrupt=True, consolidate=True, search_result=None)
     # Downtime is allowed on the pool, and the loss of data on each pod.
     pools = tuple(pool if pool.name in excluded_pools else with_downtime_allowed(pool) for pool in snapshot.pools)
     pods = tuple(_with_hand_over_allowed(pod) if pod.key in pods_with_data else pod for pod in snapshot.pods)

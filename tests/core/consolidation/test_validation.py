@@ -25,7 +25,7 @@ def found(there: Snapshot) -> ConsolidationResult:
 
 
 def later(there: Snapshot, said: ConsolidationResult) -> Plan:
-    return decide(msgspec.structs.replace(there, consolidate=False, consolidated=said))
+    return decide(msgspec.structs.replace(there, consolidate=False, search_result=said))
 
 
 @pytest.mark.parametrize("seed", [1, 2])

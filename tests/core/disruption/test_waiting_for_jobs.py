@@ -105,7 +105,7 @@ def test_daemon_taints_nodes_found_by_search_and_keeps_taint_between_searches() 
     asked = world(own(1, runner(), kind="t3.xlarge"))
     loop = replace(asked, consolidate=False)
     assert taints(decide(loop)) == {}
-    answered = replace(loop, consolidated=extract_consolidation(asked, decide(asked)))
+    answered = replace(loop, search_result=extract_consolidation(asked, decide(asked)))
     assert taints(decide(answered)) == {"workers-1": "Underutilized"}
     assert taints(decide(world(own(1, runner(), kind="t3.xlarge", **tainted()), consolidate=False))) == {}
 

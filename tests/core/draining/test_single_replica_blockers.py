@@ -132,7 +132,7 @@ def removed(*nodes):
     """Return what `joinery plan` removes, after checking that the daemon's validation removes the same."""
     seen = world(*nodes, services=(service(),))
     plan = decide(seen)
-    validated = decide(replace(seen, consolidate=False, consolidated=extract_consolidation(seen, plan)))
+    validated = decide(replace(seen, consolidate=False, search_result=extract_consolidation(seen, plan)))
     assert going(validated) == going(plan)
     return going(plan), len(plan.launches)
 

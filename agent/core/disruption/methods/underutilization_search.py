@@ -29,7 +29,7 @@ from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disruption_policies import UNDERUTILIZED
 from agent.model.names import ClaimName
-from agent.model.reasons import BlockedNode
+from agent.model.reasons import BlockedNode, format_price_per_hour
 
 _MAX_SEARCHES: Final = 3
 """The most searches in one decision. Each leaves out the nodes whose removal failed validation in the one before."""
@@ -52,19 +52,9 @@ def run_search(
     first_result = first_search.find_command()
     if isinstance(first_result, ConsolidationCommand):
         return SearchOutcome(first_result)
-
-    rejected = first_result.rejected_claims
-    for _ in range(_MAX_SEARCHES - 1):
-        # A search assumes that its best nodes are removed. If validation rejects that, those nodes stay, and their
-        # free capacity may allow the removal of others.
-        candidates = [c for c in candidates if c.claim.name not in rejected]
-        if not rejected or not candidates:
-            break
-        result = _create_search(plan, candidates, excluded_targets).find_command()
-        if isinstance(result, ConsolidationCommand):
-            return SearchOutcome(result)
-        rejected = result.rejected_claims
-
+    command = _retry_without_rejected(plan, candidates, first_result.rejected_claims, excluded_targets)
+    if command is not None:
+        return SearchOutcome(command)
     unconsolidatable = tuple(
         _unconsolidatable_entry(plan.cluster, candidate, blocker)
         for candidate, blocker in explain_unconsolidated(first_search, first_result)
@@ -72,10 +62,32 @@ def run_search(
     return SearchOutcome(command=None, unconsolidatable=unconsolidatable)
 
 
+def _retry_without_rejected(
+    plan: DisruptionPlanBuilder,
+    candidates: Sequence[Candidate],
+    rejected: Collection[ClaimName],
+    excluded_targets: frozenset[str],
+) -> ConsolidationCommand | None:
+    """Search again without the nodes whose removal failed validation.
+
+    A search assumes that its best nodes are removed. If they stay, their free capacity may allow other removals.
+    """
+    for _ in range(_MAX_SEARCHES - 1):
+        candidates = [c for c in candidates if c.claim.name not in rejected]
+        if not rejected or not candidates:
+            break
+        result = _create_search(plan, candidates, excluded_targets).find_command()
+        if isinstance(result, ConsolidationCommand):
+            return result
+        rejected = result.rejected_claims
+    return None
+
+
 def claims_worth_removing_later(
     plan: DisruptionPlanBuilder, deferred: Sequence[Candidate], removed_soon: frozenset[str]
 ) -> tuple[ClaimName, ...]:
     """Return the NodeClaims of the ``deferred`` (blocked for now) nodes that a search would remove if it could."""
+    # The free capacity of these nodes will be gone by the time that the deferred nodes can be removed.
     search_input = _search_input(plan, deferred, removed_soon | nodes_expecting_pods(plan))
     return tuple(c.claim.name for c in nodes_to_phase_out(search_input))
 
@@ -84,12 +96,13 @@ def revalidate_background_command(
     plan: DisruptionPlanBuilder, unblocked: Sequence[Candidate], excluded_targets: frozenset[str]
 ) -> ConsolidationCommand | None:
     """Return the part of the background search's command that is still valid in the current cluster, or None."""
-    search_result = plan.cluster.snapshot.consolidated
+    search_result = plan.cluster.snapshot.search_result
     if search_result is None or not search_result.claims_to_remove:
         return None
 
     proposed = set(search_result.claims_to_remove)
     chosen = plan.budgets.select_within_budgets([c for c in unblocked if c.claim.name in proposed], UNDERUTILIZED)
+    # A search goes through `plan.simulate`, which leaves out the disrupted nodes by itself. This check does not.
     return revalidate_consolidation(
         plan.cluster, chosen, plan.pods_to_schedule, plan.scheduled, excluded_targets | plan.disrupted
     )
@@ -120,15 +133,12 @@ def _create_search(
 
 
 def _cheaper_replacement(
-    plan: DisruptionPlanBuilder,
-    nodes: Sequence[Candidate],
-    *,
-    may_launch: bool = True,
-    excluded_targets: Collection[str] = (),
+    plan: DisruptionPlanBuilder, nodes: Sequence[Candidate], *, may_launch: bool, excluded_targets: Collection[str]
 ) -> Replacement | Objection:
     """Return a cheaper replacement for the nodes, or why there is none. The search calls this.
 
-    ``may_launch`` allows new nodes. The nodes named in ``excluded_targets`` take no pods.
+    ``may_launch`` allows new nodes. In ``excluded_targets``, the search passes back the exclusions of its input,
+    together with any that it adds for this attempt.
     """
     if (blocker := blocked_by_returning_pods(plan.cluster, *nodes)) is not None:
         return Objection(ObjectionCause.NO_REPLACEMENT, blocker.message)
@@ -141,7 +151,8 @@ def _cheaper_replacement(
     old_price = sum(c.price for c in nodes)
     new_launches = with_cheaper_fallbacks(replacement.launches, plan.cluster.snapshot.instance_types, old_price)
     if new_launches is None:
-        message = f"the nodes that can be launched for the pods now would cost ${replacement.price / 1e9:.4f}/h"
+        price = format_price_per_hour(replacement.price)
+        message = f"the nodes that can be launched for the pods now would cost {price}"
         return Objection(ObjectionCause.NO_REPLACEMENT, message)
     return replacement.with_launches(new_launches)
 
