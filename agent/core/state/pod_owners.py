@@ -60,6 +60,11 @@ def workload_key(snapshot: Snapshot, pod: Pod) -> str:
     return str(owner)
 
 
+def is_daemonset_key(key: names.WorkloadKey) -> bool:
+    """Return whether this result of ``workload_key`` names a DaemonSet."""
+    return key.startswith("DaemonSet ")
+
+
 def revision_of(pod: Pod) -> tuple[str, str]:
     """Return a key that is shared by the pods of one pod template: their controller's UID and their revision hash.
 
