@@ -41,13 +41,14 @@ def find_fixed_leaks(snapshot: Snapshot, workloads: Mapping[WorkloadKey, list[Po
 
     A bad deploy reaches the largest allowed node within minutes, and its peak would then size every replica for a week.
     """
-    leaked_mib_by_workload = {}
+    leak_band_by_workload = {}
     for key, victims in memory_evictions_by_workload(snapshot).items():
         pods = workloads.get(key, ())
         has_stable_pod = any(pod.restart_policy == "Always" and is_stably_ready(pod, snapshot.now) for pod in pods)
         if not has_stable_pod:
             continue
 
+        # If no pod is measured, this is 0, and the checks below alone decide.
         threshold_bytes = _LEAK_FACTOR * max(snapshot.used_memory.get(pod.key, 0) for pod in pods)
         leak_victims = [victim for victim in victims if victim.used_bytes > threshold_bytes]
         if not outgrows_nodes(leak_victims):
@@ -58,5 +59,5 @@ def find_fixed_leaks(snapshot: Snapshot, workloads: Mapping[WorkloadKey, list[Po
 
         # A peak above that of the largest victim is kept, because a pod has used that much and survived.
         largest_victim_mib = math.ceil(max(victim.used_bytes for victim in leak_victims) / MIB)
-        leaked_mib_by_workload[key] = range(threshold_bytes // MIB + 1, largest_victim_mib + 1)
-    return leaked_mib_by_workload
+        leak_band_by_workload[key] = range(threshold_bytes // MIB + 1, largest_victim_mib + 1)
+    return leak_band_by_workload

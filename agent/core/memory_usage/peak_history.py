@@ -2,7 +2,8 @@
 
 A workload keeps each day's peak until a later day reaches it. For example, after 900 MiB on Monday, 500 on Tuesday and
 700 on Wednesday, it has the peaks 900 and 700, the highest first. When Monday's peak expires, 700 takes its place,
-rather than whatever is measured at that moment.
+rather than whatever is measured at that moment. Peaks are compared by ``counted_mib``, which is what Joinery plans for
+them. The usage behind that, ``used_mib``, only breaks ties.
 """
 
 from collections.abc import Collection, Iterable

@@ -20,7 +20,7 @@ SMALL_POD_FRACTION: Final = 0.25
 _FULL_NODE_FRACTION: Final = 0.95
 """The fraction of a full node's memory that is shared out among its pods. The rest lets the DaemonSets grow."""
 _MIN_SCALE: Final = 0.8
-"""The lowest cap, as a fraction of usage. Neighbors that request far more than they use would make a pod look small."""
+"""The lowest cap, as a fraction of usage. Otherwise neighbors with oversized requests could leave a pod no share."""
 
 
 def compute_caps_mib(snapshot: Snapshot) -> dict[PodKey, int]:

@@ -5,6 +5,9 @@ workload's peak, and stores it in a ConfigMap so that it survives a restart. Sta
 
 A ``MemoryPeak`` has two figures. ``used_mib`` is what the workload's median pod used. ``counted_mib`` is what Joinery
 plans for each pod: that usage plus a margin, but no more than the cap from ``compute_caps_mib``.
+
+A workload's *history* has its peaks by day, oldest first. Each is higher than all later ones, because
+``without_superseded`` drops a peak that a later day has reached.
 """
 
 from collections import defaultdict
@@ -13,9 +16,9 @@ from datetime import date
 
 from agent.core.memory_usage.leaks import find_fixed_leaks
 from agent.core.memory_usage.median_replica import current_peaks
-from agent.core.memory_usage.peak_history import PEAK_RETENTION, highest, newest, without_superseded
+from agent.core.memory_usage.peak_history import PEAK_RETENTION, newest, without_superseded
 from agent.core.state.pod_owners import workload_key
-from agent.model.inputs.memory_usage import MemoryPeaksByWorkload
+from agent.model.inputs.memory_usage import MemoryPeaksByWorkload, PeakHistory
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey, WorkloadKey
@@ -45,11 +48,11 @@ def updated_peaks(
     ``workloads`` is the result of ``pods_by_workload``, and ``cap_mib_by_pod`` that of ``compute_caps_mib``. Every
     workload in the result has at least one peak.
     """
-    leaked_mib_by_workload = find_fixed_leaks(snapshot, workloads)
-    peaks = _remembered_peaks(snapshot, leaked_mib_by_workload)
+    leak_band_by_workload = find_fixed_leaks(snapshot, workloads)
+    peaks = _remembered_peaks(snapshot, leak_band_by_workload)
 
     today = snapshot.now.date()
-    for key, peak in current_peaks(snapshot, workloads, cap_mib_by_pod, leaked_mib_by_workload):
+    for key, peak in current_peaks(snapshot, workloads, cap_mib_by_pod, leak_band_by_workload):
         known = peaks.get(key, ())
         is_covered_today = known and newest(known).day >= today and newest(known).counted_mib >= peak.counted_mib
         if not is_covered_today:
@@ -57,15 +60,18 @@ def updated_peaks(
     return _without_expired(peaks, snapshot, workloads)
 
 
-def _remembered_peaks(snapshot: Snapshot, leaked_mib_by_workload: Mapping[WorkloadKey, range]) -> MemoryPeaksByWorkload:
-    """Return the peaks in this process and in the ConfigMap, except those of a memory leak that has been fixed."""
+def _remembered_peaks(snapshot: Snapshot, leak_band_by_workload: Mapping[WorkloadKey, range]) -> MemoryPeaksByWorkload:
+    """Return the peaks in this process and in the ConfigMap, except those of a memory leak that has been fixed.
+
+    A *leak band* is the range of ``used_mib`` that is attributed to such a leak. No history in the result is empty.
+    """
     peaks = dict(snapshot.in_process_state.peak_memory)
     for key, stored_peaks in snapshot.configmap.peak_memory.items():
         if peaks.get(key) != stored_peaks:
             peaks[key] = without_superseded((*peaks.get(key, ()), *stored_peaks))
-    for key in leaked_mib_by_workload.keys() & peaks.keys():
-        peaks[key] = tuple(peak for peak in peaks[key] if peak.used_mib not in leaked_mib_by_workload[key])
-    return peaks
+    for key in leak_band_by_workload.keys() & peaks.keys():
+        peaks[key] = tuple(peak for peak in peaks[key] if peak.used_mib not in leak_band_by_workload[key])
+    return {key: history for key, history in peaks.items() if history}
 
 
 def _without_expired(
@@ -75,15 +81,18 @@ def _without_expired(
 
     Peaks expire only while their pods are measured, so they outlast a failure of the metrics API or of one kubelet.
     """
-    cutoff = snapshot.now.date() - PEAK_RETENTION if snapshot.used_memory else date.min
-    outdated_keys = [key for key, history in peaks.items() if not history or highest(history).day < cutoff]
-    kept = dict(peaks)
-    for key in outdated_keys:
-        if peaks[key] and _is_unmeasured(snapshot, workloads.get(key, ())):
-            continue
-        if recent := tuple(peak for peak in kept.pop(key) if peak.day >= cutoff):
-            kept[key] = recent
-    return kept
+    if not snapshot.used_memory:
+        return peaks
+    cutoff = snapshot.now.date() - PEAK_RETENTION
+    kept = {key: _unexpired(history, cutoff, snapshot, workloads.get(key, ())) for key, history in peaks.items()}
+    return {key: history for key, history in kept.items() if history}
+
+
+def _unexpired(history: PeakHistory, cutoff: date, snapshot: Snapshot, pods: Iterable[Pod]) -> PeakHistory:
+    oldest = history[0]
+    if oldest.day >= cutoff or _is_unmeasured(snapshot, pods):
+        return history
+    return tuple(peak for peak in history if peak.day >= cutoff)
 
 
 def _is_unmeasured(snapshot: Snapshot, pods: Iterable[Pod]) -> bool:
