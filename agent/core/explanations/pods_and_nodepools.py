@@ -180,7 +180,7 @@ def explain_pool(snapshot: Snapshot, plan: Plan, name: str) -> NodePoolExplanati
             own_names.add(node.name)
 
     budget_tracker = BudgetTracker(cluster)
-    used = LimitTracker.of(build_scheduling_input(cluster, ())).used[pool.name]
+    used = LimitTracker.of(build_scheduling_input(cluster, ())).usage_of(pool.name)
     [launch_option] = _launch_options(cluster, plan, _SMALLEST_POD, (pool,))
     return NodePoolExplanation(
         pool=pool.name,

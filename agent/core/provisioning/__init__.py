@@ -17,7 +17,7 @@ serve these four:
   ``types_by_price``.
 * Where pods go, and on which instance types: ``pod_assignment``, ``topology_domains`` and ``bin_packing``.
 * How much may be launched: ``limits``, ``limit_admission``, ``limit_inputs``, ``limit_usage``, ``fair_shares``,
-  ``capacity_reservations`` and ``placement_groups``.
+  ``fallbacks``, ``capacity_reservations`` and ``placement_groups``.
 * The results: ``launch_drafts`` drafts the NodeClaims. ``unschedulable_reasons``, ``instance_type_mismatches`` and
   ``limit_reasons`` explain why a pod gets no node.
 

@@ -1,11 +1,13 @@
 """Computes how much one instance type or NodeClaim counts against a NodePool's limits and maxPricePerHour.
 
 Until a NodeClaim is launched, EC2 may pick any offering that it allows. So it counts as the largest and most expensive
-of them. ``limits`` adds these amounts up. Prices are in nano-dollars per hour.
+of them. ``PriceCap`` adds up the prices, which are in nano-dollars per hour, and ``limits`` the other amounts.
 """
 
 from collections.abc import Iterable
 from typing import Final
+
+import msgspec
 
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.offerings import allows_offering_labels
@@ -93,3 +95,24 @@ def _possible_types(requirements: Requirements, claim: NodeClaim, inputs: Schedu
         # Look the names up: a launched NodeClaim has one type among hundreds, and this runs for every node.
         instance_types = InstanceTypeCatalog.of(instance_types).types_named(sorted(allowed.members))
     return [instance_type for instance_type in instance_types if allowed.allows(instance_type.name)]
+
+
+class PriceCap(msgspec.Struct):
+    """The setting maxPricePerHour, and how much of it is used."""
+
+    limit: int
+    used: int = 0
+    unpriced_claim: NodeClaim | None = None
+    """The first NodeClaim whose price is unknown. It blocks all launches, because ``used`` lacks it."""
+
+    @classmethod
+    def of(cls, inputs: SchedulingInput) -> PriceCap | None:
+        if inputs.settings.max_price_nano_usd is None:
+            return None
+        cap = cls(inputs.settings.max_price_nano_usd)
+        for claim in inputs.claims_for_cluster_limits:
+            if prices := possible_prices(claim, inputs):
+                cap.used += max(prices)
+            elif cap.unpriced_claim is None:
+                cap.unpriced_claim = claim
+        return cap

@@ -62,7 +62,7 @@ def pack(run: SchedulingRun, assignments: Iterable[PodsForNewNodes]) -> list[Pac
     best_effort = settings.min_values_policy == "BestEffort"
     assignments_by_problem = _group_by_problem(groups, assignments)
 
-    nodes_allowed = settings.max_nodes - run.limits.node_count
+    nodes_allowed = run.limits.nodes_left
     packings = []
     for problem_key in sorted(assignments_by_problem):
         offerings = run.offering_indexes[problem_key.weight_rank]

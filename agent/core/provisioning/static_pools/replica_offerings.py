@@ -15,7 +15,8 @@ from typing import NamedTuple
 from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex
 from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, union
 from agent.core.provisioning.bin_packing.problem import NewNode
-from agent.core.provisioning.limit_admission import add_fallbacks, admit_nodes
+from agent.core.provisioning.fallbacks.adder import add_fallbacks
+from agent.core.provisioning.limit_admission import admit_nodes
 from agent.core.provisioning.limits import AllowedLaunch, LimitTracker
 from agent.core.provisioning.nodepool_fit import may_run_in
 from agent.core.scheduling.input_and_result import SchedulingInput

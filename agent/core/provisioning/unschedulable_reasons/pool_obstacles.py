@@ -16,8 +16,8 @@ import msgspec
 
 from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
 from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
+from agent.core.provisioning.fallbacks.required_by_min_values import find_unmet_min_values
 from agent.core.provisioning.instance_type_mismatches.pods import suitable_offerings, why_incompatible
-from agent.core.provisioning.limit_admission import find_unmet_min_values
 from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.unschedulable_reasons.capacity_errors import (
     explain_capacity_errors,
