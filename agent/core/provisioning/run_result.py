@@ -9,12 +9,14 @@ affinity. A stuck pod loses its placement, and is reported as a failure.
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
+from agent.core.provisioning.fallbacks.adder import zone_requirements
 from agent.core.provisioning.launch_drafts.edits import with_pods
 from agent.core.provisioning.launch_drafts.factory import LaunchFactory
-from agent.core.provisioning.limit_admission import zone_requirements
+from agent.core.provisioning.limits import AllowedLaunch
 from agent.core.provisioning.scheduler_steps.price_bound import run_lower_bound
-from agent.core.provisioning.scheduling_run import NodeToLaunch, SchedulingRun
+from agent.core.provisioning.scheduling_run import AssignedPods, NodeToLaunch, SchedulingRun
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.requirements import Requirements
 from agent.core.verification.inter_pod_constraints import binding_order
@@ -25,29 +27,33 @@ from agent.model.reasons import Reason, SchedulingFailure
 from agent.model.resources import Resources
 
 
+class _Layout(NamedTuple):
+    """Which nodes are launched, and where the pods go."""
+
+    launches: list[Launch]
+    placements: Sequence[Placement]
+    """In an order in which kube-scheduler can bind them."""
+    cause_by_stuck_pod: Mapping[PodKey, str]
+
+
 def build_result(
-    run: SchedulingRun, known_failures: Mapping[PodKey, Reason], explained_failures: Iterable[SchedulingFailure]
+    run: SchedulingRun, excluded_pods: Mapping[PodKey, Reason], unplaced_pods: Iterable[SchedulingFailure]
 ) -> SchedulingResult:
-    """Build the result of the run.
-
-    ``known_failures`` has the pods that were excluded before it started, and ``explained_failures`` those for which it
-    found no node.
-    """
+    """Build the result. The ``excluded_pods`` never entered the run, and it found no node for the ``unplaced_pods``."""
     inputs = run.inputs
-    placer = run.placer
-    launches, placements, stuck_pods = _launches_and_placements(run)
+    launches, placements, cause_by_stuck_pod = _final_layout(run)
 
-    reason_by_pod = dict(known_failures)
-    for key, cause in stuck_pods.items():
+    reason_by_pod = dict(excluded_pods)
+    for key, cause in cause_by_stuck_pod.items():
         reason_by_pod[key] = Reason("FailedScheduling", f"{cause}; other pods are placed first")
     # A failure has one reason for each NodePool. The name "" marks a reason that applies to all pools.
     failures = [SchedulingFailure(key, (("", reason),)) for key, reason in reason_by_pod.items()]
-    failures += explained_failures
+    failures += unplaced_pods
 
     # If launching was not allowed, the unplaced pods are not failures. A later decision will handle them.
     postponed_pods: list[PodKey] = []
     if not inputs.may_launch:
-        for keys in placer.waiting.values():
+        for keys in run.placer.waiting.values():
             postponed_pods += keys
 
     return SchedulingResult(
@@ -61,31 +67,32 @@ def build_result(
     )
 
 
-def _launches_and_placements(run: SchedulingRun) -> tuple[list[Launch], Sequence[Placement], Mapping[PodKey, str]]:
-    """Return the launches, the placements in an order in which kube-scheduler can bind them, and the stuck pods.
-
-    Each stuck pod comes with the cause.
-    """
-    placer = run.placer
+def _final_layout(run: SchedulingRun) -> _Layout:
     # Which pods are stuck is known only from a complete draft, so the launches may have to be built twice.
-    launches = _build_launches(run, stuck_pods=())
-    placement_by_pod = {key: node.placement(key) for key, node in placer.placed.items()}
-    for key, launch_id in _launch_id_by_pod(launches).items():
-        placement_by_pod[key] = Placement(key, launch=launch_id)
-    draft = SchedulingResult(tuple(launches), tuple([placement_by_pod[key] for key in placer.placement_order]))
-
-    placements, stuck_pods = binding_order(run.inputs, draft)
-    if not stuck_pods:
-        return launches, placements, stuck_pods
+    draft = _draft_with_all_pods(run)
+    placements, cause_by_stuck_pod = binding_order(run.inputs, draft)
+    if not cause_by_stuck_pod:
+        return _Layout(list(draft.launches), placements, cause_by_stuck_pod)
 
     # A launch with only stuck pods is dropped, which changes the ids of the later ones.
-    launches = _build_launches(run, stuck_pods)
+    launches = _build_launches(run, stuck_pods=cause_by_stuck_pod)
+    return _Layout(launches, _with_launch_ids(placements, launches), cause_by_stuck_pod)
+
+
+def _draft_with_all_pods(run: SchedulingRun) -> SchedulingResult:
+    launches = _build_launches(run, stuck_pods=())
+    placement_by_pod = {key: node.placement(key) for key, node in run.placer.placed.items()}
+    for key, launch_id in _launch_id_by_pod(launches).items():
+        placement_by_pod[key] = Placement(key, launch=launch_id)
+    return SchedulingResult(tuple(launches), tuple([placement_by_pod[key] for key in run.placer.placement_order]))
+
+
+def _with_launch_ids(placements: Iterable[Placement], launches: Iterable[Launch]) -> list[Placement]:
     launch_id_by_pod = _launch_id_by_pod(launches)
-    renumbered = [
+    return [
         placement if placement.launch is None else Placement(placement.pod, launch=launch_id_by_pod[placement.pod])
         for placement in placements
     ]
-    return launches, renumbered, stuck_pods
 
 
 def _launch_id_by_pod(launches: Iterable[Launch]) -> dict[PodKey, int]:
@@ -110,29 +117,43 @@ def _build_launch(
     run: SchedulingRun, factory: LaunchFactory, planned: NodeToLaunch, stuck_pods: Collection[PodKey], launch_id: int
 ) -> Launch | None:
     """Return the launch of a planned node, or None if all of its pods are stuck."""
-    allowed_launch = planned.allowed_launch
-    requirements = allowed_launch.node.requirements
-    pod_keys = []
-    group_requests = []
-    for assignment, all_keys in planned.pods:
-        keys = [key for key in all_keys if key not in stuck_pods]
-        if keys:
-            pod_keys += keys
-            group_requests.append(run.placer.groups[assignment.group_index].requests * len(keys))
-            requirements = _combine_if_compatible(requirements, assignment.domain_offerings.requirements)
-    if not pod_keys:
+    pod_groups = _without_stuck_pods(planned.pods, stuck_pods)
+    if not pod_groups:
         return None
-
-    if allowed_launch.placement_group_zone:
-        requirements &= zone_requirements(run.limits, allowed_launch)
+    groups = run.placer.groups
     return factory.build_launch(
         planned.offerings,
-        allowed_launch.mask,
+        planned.allowed_launch.mask,
         launch_id,
-        pods=sorted(pod_keys),
-        requests=Resources.total(group_requests),
-        required=requirements,
+        pods=sorted([key for _, keys in pod_groups for key in keys]),
+        requests=Resources.total([groups[each.group_index].requests * len(keys) for each, keys in pod_groups]),
+        required=_label_requirements(run, planned.allowed_launch, pod_groups),
     )
+
+
+def _without_stuck_pods(pod_groups: Iterable[AssignedPods], stuck_pods: Collection[PodKey]) -> list[AssignedPods]:
+    return [
+        AssignedPods(assignment, keys)
+        for assignment, all_keys in pod_groups
+        if (keys := [key for key in all_keys if key not in stuck_pods])
+    ]
+
+
+def _label_requirements(run: SchedulingRun, launch: AllowedLaunch, pod_groups: Iterable[AssignedPods]) -> Requirements:
+    """Return the label requirements for the launch's NodeClaim.
+
+    Bin packing has already enforced the pods' constraints: every offering of the launch suits every pod, and the packed
+    node has their requirements on the labels that no offering fixes. This adds each pod's node selector and topology
+    domain, such as its zone. No conflict is therefore expected, and skipping one loses no constraint.
+    """
+    packed_node = launch.node
+    requirements = packed_node.requirements
+    for assignment, _ in pod_groups:
+        selector_and_domain = assignment.domain_offerings.requirements
+        requirements = _combine_if_compatible(requirements, selector_and_domain)
+    if launch.placement_group_zone:
+        requirements &= zone_requirements(run.limits, launch)
+    return requirements
 
 
 def _earlier_launches(run: SchedulingRun, stuck_pods: Collection[PodKey]) -> list[Launch]:
