@@ -56,15 +56,14 @@ class SchedulingRun(msgspec.Struct, frozen=True):
     """Counts the existing and the planned nodes."""
     planned_nodes: list[NodeToLaunch] = msgspec.field(default_factory=list)
 
-    def check_launching_stopped(self) -> bool:
-        """Return whether a cluster-wide limit, such as maxNodes or launchesPerMinute, forbids any further launch.
+    @property
+    def weight_rank_count(self) -> int:
+        return len(self.offering_indexes)
 
-        If that limit is launchesPerMinute, ``limits`` notes it, so that the result says when to try again.
-        """
-        reason = self.limits.why_cluster_limits_forbid()
-        if reason is not None:
-            self.limits.record_wait(reason)
-        return reason is not None
+    @property
+    def is_at_cluster_limit(self) -> bool:
+        """Whether a cluster-wide limit, such as maxNodes or launchesPerMinute, forbids any further launch."""
+        return self.limits.why_cluster_limits_forbid() is not None
 
     def launchable_domains(self, avoided: Iterable[CapacityError], blocked_ranks: Collection[int]) -> DomainFinder:
         """Return a finder for the domains in which the limits and EC2's recent capacity errors allow a launch now.

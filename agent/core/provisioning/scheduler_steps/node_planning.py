@@ -48,7 +48,7 @@ class _PodQueue:
 def plan_nodes(run: SchedulingRun, packing: Packing) -> PoolsOutlook:
     """Add the packed nodes to ``run.planned_nodes``, as far as the limits allow. The other pods wait again."""
     offerings = packing.problem.offerings
-    allowed_launches = [] if run.check_launching_stopped() else admit_nodes(run.limits, offerings, packing.nodes)
+    allowed_launches = [] if run.is_at_cluster_limit else admit_nodes(run.limits, offerings, packing.nodes)
 
     queue_by_demand = [_PodQueue(assignments) for assignments in packing.assignments_by_demand]
     for allowed_launch in allowed_launches:
