@@ -15,10 +15,9 @@ from agent.core.provisioning.baking.vcpu_quotas import why_quota_is_tight
 from agent.core.provisioning.provisioner import may_launch
 from agent.model import names
 from agent.model.ec2 import Instance, NodeClass
-from agent.model.reasons import Reason
 
 HELD_BACK: Final = "Braked"
-"""The reason code for a launch that is held back, usually by a limit or a quota. Its spelling is no typo."""
+"""The reason code for a launch that is held back, usually by a limit or a quota. Users' programs read this value."""
 MAX_TEST_NODE_PRICE: Final = 1_000_000_000
 """The most nano-dollars per hour for a test node unless its class has ``bake: true``: $1, or five cents per test."""
 _MAX_INSTANCES_PER_HOUR: Final = 8
@@ -31,12 +30,14 @@ class Blocker(NamedTuple):
     code: str
     message: str
     until: datetime | None = None
+    """When it is worth trying again, if that is known."""
 
-    def wait_for_end(self, cycle: BakingCycle) -> Reason:
-        """Ask for another decision when the blocker ends, if that is known, and return the reason for the wait."""
-        if self.until is not None:
-            cycle.wake_at(self.until)
-        return Reason(self.code, self.message)
+
+class Delay(NamedTuple):
+    """The launch has to wait for a later cycle. Unlike a ``Blocker``, this is not shown to the user."""
+
+    until: datetime | None = None
+    """When to try again, or None if the wait ends with a change that causes a new cycle anyway."""
 
 
 def has_opted_in(cycle: BakingCycle, node_class: NodeClass) -> bool:

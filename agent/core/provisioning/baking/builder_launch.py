@@ -1,4 +1,4 @@
-"""Plans the launch of a *builder*, the instance whose disk becomes a baked image (an AMI), or says what prevents it.
+"""Decides on the launch of a *builder*, the instance whose disk becomes a baked image (an AMI).
 
 Baking is optional, so the launch must take nothing that pods need, such as the rest of a limit or of EC2's quota.
 A ``BakeRecord`` says how far a bake has got, and is stored in an annotation of the EC2NodeClass.
@@ -9,6 +9,7 @@ from agent.core.lifecycle.image_bakes.bake_recipes import BakeRecipe
 from agent.core.provisioning.baking.blockers import (
     HELD_BACK,
     Blocker,
+    Delay,
     may_launch_now,
     why_baking_is_blocked,
     why_quota_blocks,
@@ -24,7 +25,7 @@ from agent.model.ec2 import FleetOverride, NodeClass
 from agent.model.reasons import Reason
 
 
-def plan_builder(
+def decide_builder(
     cycle: BakingCycle,
     node_class: NodeClass,
     recipe: BakeRecipe,
@@ -32,53 +33,65 @@ def plan_builder(
     cause: str,
     *,
     are_records_saved: bool,
-) -> Reason | None:
-    """Add the launch to ``cycle.actions`` if it is allowed now. A wait with a known end goes to ``cycle.wake_times``.
+) -> actions.LaunchBuilder | Blocker | Delay:
+    """Return the launch if it is allowed now, or else what it waits for.
 
-    Return what blocks it, for the class's condition Baked, or None if it is planned or only delayed briefly. It is
-    delayed unless ``are_records_saved``: the class's annotation already has the bake records that it is based on.
-    ``records`` are those records by architecture, and ``cause`` says why the builder is needed.
+    Args:
+        cycle: What has been decided so far. It is not changed.
+        node_class: The class to bake for.
+        recipe: What the image should contain.
+        records: The class's bake records, by architecture.
+        cause: Why the builder is needed, for a message.
+        are_records_saved: Whether the class's annotation already has ``records``.
     """
-    architecture = recipe.base_image.architecture
-    previous_record = records.get(architecture)
-    is_requested = is_bake_requested(node_class, previous_record)
+    is_requested = is_bake_requested(node_class, records.get(recipe.base_image.architecture))
     if blocker := why_baking_is_blocked(cycle, node_class, recipe, is_requested=is_requested):
-        return blocker.wait_for_end(cycle)
+        return blocker
     offerings = _choose_builder_offerings(cycle, node_class, recipe, is_requested=is_requested)
     if isinstance(offerings, Blocker):
-        return offerings.wait_for_end(cycle)
+        return offerings
 
+    # The offerings are within maxNodes and maxPricePerHour. That leaves launchesPerMinute, or a node of unknown price.
     if (limit_reason := cycle.limit_tracker.why_cluster_limits_forbid()) is not None:
-        # A cluster-wide limit forbids any launch now. If that limit is launchesPerMinute, decide again when it ends.
-        cycle.limit_tracker.record_wait(limit_reason)
-        if (allowed_at := cycle.limit_tracker.next_launch_at()) is not None:
-            cycle.wake_times.append(allowed_at)
-    elif are_records_saved and may_launch_now(cycle, node_class):
-        # The builder counts as the most expensive offering that EC2 may choose.
-        most_expensive = offerings[-1]
-        record = _new_record(cycle, node_class, recipe, previous_record, most_expensive.override)
-        launch = actions.LaunchBuilder(
-            reason=Reason("Baking", f"bakes an {architecture} image for EC2NodeClass {node_class.name}: {cause}"),
-            name=node_class.name,
-            node_class=object_ref(node_class.meta),
-            architecture=architecture,
-            records=records | {architecture: record},
-            containers=recipe.container_images,
-            candidates=tuple(offering.override for offering in offerings),
-            price_nano_usd=most_expensive.price,
-        )
-        cycle.actions.append(launch)
-    return None
+        return Delay(until=cycle.limit_tracker.end_of_wait(limit_reason))
+    if not are_records_saved:
+        return Delay()  # this cycle already writes the annotation, which the launch would write too
+    # This allows one launch per cycle, so the builder need not be added to ``limit_tracker``.
+    if not may_launch_now(cycle, node_class):
+        return Delay()
+    return _launch_action(cycle, node_class, recipe, records, cause, offerings)
+
+
+def _launch_action(
+    cycle: BakingCycle,
+    node_class: NodeClass,
+    recipe: BakeRecipe,
+    records: dict[str, BakeRecord],
+    cause: str,
+    offerings: list[PricedOverride],
+) -> actions.LaunchBuilder:
+    architecture = recipe.base_image.architecture
+    most_expensive = offerings[-1]  # EC2 may choose it, so later cycles count it against maxPricePerHour
+    record = _new_record(cycle, node_class, recipe, records.get(architecture), most_expensive.override)
+    return actions.LaunchBuilder(
+        reason=Reason("Baking", f"bakes an {architecture} image for EC2NodeClass {node_class.name}: {cause}"),
+        name=node_class.name,
+        node_class=object_ref(node_class.meta),
+        architecture=architecture,
+        records=records | {architecture: record},
+        containers=recipe.container_images,
+        candidates=tuple(offering.override for offering in offerings),
+        price_nano_usd=most_expensive.price,
+    )
 
 
 def _choose_builder_offerings(
     cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe, *, is_requested: bool
 ) -> list[PricedOverride] | Blocker:
     """Return the offerings for a builder within the limits and quotas, cheapest first, or why there are none."""
-    settings = cycle.cluster.snapshot.settings
     # A cluster may be at a limit for weeks, so the limits are checked before the slower choice of a builder.
     at_cluster_limit = Blocker(HELD_BACK, "maxNodes or maxPricePerHour does not allow a builder")
-    if cycle.pods_hit_cluster_limit or cycle.limit_tracker.node_count >= settings.max_nodes:
+    if cycle.pods_hit_cluster_limit or cycle.limit_tracker.nodes_left <= 0:
         return at_cluster_limit
 
     if blocker := _why_pools_allow_no_test(cycle, node_class, recipe):
@@ -97,12 +110,8 @@ def _choose_builder_offerings(
     if blocker := why_quota_blocks(cycle, node_class, cheapest_type, "on-demand", is_requested=is_requested):
         return blocker
 
-    if settings.max_price_nano_usd is not None:
-        remaining_budget = settings.max_price_nano_usd - cycle.limit_tracker.total_price
-        offerings = [offering for offering in offerings if offering.price <= remaining_budget]
-    if not offerings:
-        return at_cluster_limit
-    return offerings
+    affordable = [offering for offering in offerings if not cycle.limit_tracker.exceeds_price_cap(offering.price)]
+    return affordable or at_cluster_limit
 
 
 def _why_pools_allow_no_test(cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe) -> Blocker | None:

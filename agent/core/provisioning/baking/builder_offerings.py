@@ -72,6 +72,7 @@ def _builder_prices(cluster: ClusterState, node_class: NodeClass, base_image: Im
                 override = FleetOverride(
                     instance_type.name, offering.zone, subnet_by_zone[offering.zone].id, base_image.id
                 )
+                # The list price is set only if a NodeOverlay has changed the price.
                 prices[override] = offering.list_price_nano_usd or offering.price_nano_usd
     return prices
 

@@ -39,7 +39,8 @@ def baked_condition(
 ) -> Condition | None:
     """Return the condition Baked for a class, or None if baking is off.
 
-    It is True if the nodes of every architecture start from a baked image. Both dicts are by architecture.
+    It is True if the nodes of every architecture start from a baked image. Whether True or False, its reason is that of
+    the first of the ``statuses`` that is not up to date. Both dicts have the same architectures as keys.
     """
     if class_state.not_baked_reason == BAKING_OFF:
         return None

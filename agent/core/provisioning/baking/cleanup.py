@@ -35,6 +35,7 @@ def plan_cleanup(cycle: BakingCycle, needed_test_claims: set[str], needed_bakes:
     _delete_finished_test_nodes(cycle, needed_test_claims)
     _wake_for_quota_retry(cycle)
     _terminate_finished_builders(cycle)
+    # The steps above act on instances that are seen to exist. To call an image unused takes complete listings.
     if not cycle.has_ec2_listings or snapshot.configmap.paused:
         return snapshot.in_process_state.unused_images
 
@@ -65,7 +66,7 @@ def _wake_for_quota_retry(cycle: BakingCycle) -> None:
     """Decide again soon if a builder or test node is freeing a quota for which EC2 has rejected another launch."""
     for instance in cycle.cluster.instances_by_id.values():
         if builder_capacity.quota_errors_caused_by(cycle.cluster, instance):
-            cycle.wake_times.append(cycle.now + builder_capacity.QUOTA_RETRY_DELAY)
+            cycle.wake_at(cycle.now + builder_capacity.QUOTA_RETRY_DELAY)
 
 
 def _terminate_finished_builders(cycle: BakingCycle) -> None:

@@ -85,7 +85,10 @@ class BakingCycle:
         )
 
     def _may_skew_spread(self, test_claim: NodeClaim) -> bool:
-        """kube-scheduler's topology spread counts a test node as an empty domain, which can keep pods off others."""
+        """kube-scheduler's topology spread counts a test node as an empty domain, which can keep pods off others.
+
+        Such a pod looks placed here: Joinery has found a node for it, to which kube-scheduler does not bind it.
+        """
         has_joined = self.cluster.node_of(test_claim) is not None
         return has_joined and any(_spread_counts_tainted_nodes(pod) for pod in self._placed_pods)
 

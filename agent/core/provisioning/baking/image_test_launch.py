@@ -1,4 +1,4 @@
-"""Plans the launch of a *test node*, which boots a baked image (an AMI) before any pod's node does.
+"""Decides on the launch of a *test node*, which boots a baked image (an AMI) before any pod's node does.
 
 Baking is optional, so the launch must take nothing that pods need, such as the rest of a limit or of EC2's quota.
 The *base image* is the EC2NodeClass's own AMI. A ``BakeRecord`` says how far a bake has got.
@@ -15,6 +15,8 @@ from agent.core.lifecycle.image_bakes.bake_recipes import BakeRecipe
 from agent.core.provisioning.baking.blockers import (
     HELD_BACK,
     MAX_TEST_NODE_PRICE,
+    Blocker,
+    Delay,
     has_opted_in,
     may_launch_now,
     why_baking_is_blocked,
@@ -31,7 +33,7 @@ from agent.model.reasons import Reason
 _MAX_CLAIM_NAME_LENGTH: Final = 63
 
 
-def plan_test_node(
+def decide_test_node(
     cycle: BakingCycle,
     node_class: NodeClass,
     recipe: BakeRecipe,
@@ -39,16 +41,16 @@ def plan_test_node(
     image_id: str,
     *,
     are_records_saved: bool,
-) -> Reason | None:
-    """Add the launch to ``cycle.actions`` if it is allowed now. A wait with a known end goes to ``cycle.wake_times``.
+) -> actions.Launch | Blocker | Delay:
+    """Return the launch of a node that tests ``image_id`` if that is allowed now, or else what it waits for.
 
-    Return what blocks it, for the class's condition Baked, or None if it is planned or only delayed briefly. It is
-    delayed unless ``are_records_saved``: the class's annotation already has the bake records that it is based on.
+    A ``Blocker`` may last, and is shown to the user. A ``Delay`` only means that it is not this launch's turn.
+    ``are_records_saved`` says whether the class's annotation already has its present bake records.
     """
     if blocker := why_baking_is_blocked(cycle, node_class, recipe, is_requested=record.is_user_requested):
-        return blocker.wait_for_end(cycle)
+        return blocker
     if cycle.pods_hit_cluster_limit:
-        return Reason(
+        return Blocker(
             HELD_BACK,
             "pods are pending because of a cluster-wide limit, so no node is launched to test the baked image for now",
         )
@@ -57,14 +59,20 @@ def plan_test_node(
     pools = bake_recipes.pools_of(cycle.cluster, node_class)
     launch = cheapest_launch(cycle.cluster, cycle.limit_tracker, pools, recipe.base_image, max_price)
     if isinstance(launch, Reason):
-        cycle.wake_at(cycle.now + LAUNCH_RATE_WINDOW)
-        return None if launch.code == RATE_LIMITED else Reason(HELD_BACK, f"no test node is launched: {launch}")
+        retry_at = cycle.now + LAUNCH_RATE_WINDOW
+        if launch.code == RATE_LIMITED:
+            return Delay(until=retry_at)
+        return Blocker(HELD_BACK, f"no test node is launched: {launch}", until=retry_at)
 
-    is_launching_for_pods = bool(cycle.scheduled.launches)
-    if are_records_saved and may_launch_now(cycle, node_class) and not is_launching_for_pods:
-        expires_at = cycle.now + image_tests.time_limit(cycle.cluster, record) + image_tests.TEST_NODE_EXPIRY_MARGIN
-        cycle.actions.append(_as_image_test(launch, image_id, expires_at))
-    return None
+    if not are_records_saved:
+        return Delay()  # a test must follow from stored records; their write in this cycle causes the next one
+    if cycle.scheduled.launches:
+        return Delay()  # launches for pods go first; their NodeClaims cause the next cycle
+    if not may_launch_now(cycle, node_class):
+        return Delay()  # until pod batching, another launch for baking, or a builder's termination has ended
+
+    expires_at = cycle.now + image_tests.time_limit(cycle.cluster, record) + image_tests.TEST_NODE_EXPIRY_MARGIN
+    return _as_image_test(launch, image_id, expires_at)
 
 
 def _as_image_test(launch: actions.Launch, tested_image_id: str, expires_at: datetime) -> actions.Launch:

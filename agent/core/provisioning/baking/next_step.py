@@ -11,12 +11,14 @@ from typing import Final
 from agent.core.lifecycle import image_tests
 from agent.core.lifecycle.image_bakes import bake_progress
 from agent.core.lifecycle.image_bakes.bake_recipes import BakeRecipe
-from agent.core.provisioning.baking.builder_launch import is_bake_requested, plan_builder
+from agent.core.provisioning.baking.blockers import Blocker, Delay
+from agent.core.provisioning.baking.builder_launch import decide_builder, is_bake_requested
 from agent.core.provisioning.baking.class_condition import UP_TO_DATE
 from agent.core.provisioning.baking.cycle import BakingCycle
-from agent.core.provisioning.baking.image_test_launch import plan_test_node
+from agent.core.provisioning.baking.image_test_launch import decide_test_node
 from agent.core.provisioning.baking.progress import BakeProgress, ClassProgress, is_expired, test_claims_of
 from agent.core.state.cluster import ClusterState
+from agent.model.actions import Launch, LaunchBuilder
 from agent.model.baking.bake_ids import base_part_of_bake_id, recipe_part_of_bake_id
 from agent.model.baking.inventory import BakedImage, BuilderConsole
 from agent.model.baking.records import BakeRecord, BakeState
@@ -90,10 +92,20 @@ def _plan_rebake(cycle: BakingCycle, progress: ClassProgress, bake: BakeProgress
 
 
 def _plan_builder(cycle: BakingCycle, progress: ClassProgress, recipe: BakeRecipe, cause: str) -> Reason:
-    blocker = plan_builder(
+    outcome = decide_builder(
         cycle, progress.node_class, recipe, progress.records, cause, are_records_saved=progress.are_records_saved
     )
-    return blocker or Reason("Baking", "a builder is being launched")
+    return _add_to_cycle(cycle, outcome) or Reason("Baking", "a builder is being launched")
+
+
+def _add_to_cycle(cycle: BakingCycle, outcome: Launch | LaunchBuilder | Blocker | Delay) -> Reason | None:
+    """Plan the launch, or the next attempt at it. Return the status if it is blocked."""
+    if isinstance(outcome, Launch | LaunchBuilder):
+        cycle.actions.append(outcome)
+        return None
+    if outcome.until is not None:
+        cycle.wake_at(outcome.until)
+    return Reason(outcome.code, outcome.message) if isinstance(outcome, Blocker) else None
 
 
 def _why_bake_is_needed(
@@ -151,11 +163,11 @@ def _plan_test(
             return Reason("Untested", f"the image is untested, because {record.why_inconclusive}; {retry_text}")
 
     if not test_claims:  # a class has one test node at a time
-        blocker = plan_test_node(
+        outcome = decide_test_node(
             cycle, progress.node_class, recipe, record, image_id, are_records_saved=progress.are_records_saved
         )
-        if blocker is not None:
-            return blocker
+        if (blocked_status := _add_to_cycle(cycle, outcome)) is not None:
+            return blocked_status
     image_text = "the base image, for comparison" if image_id == recipe.base_image.id else image_id
     return Reason("Testing", f"a test node starts from {image_text}")
 
