@@ -62,7 +62,7 @@ def schedule_gangs(cluster: ClusterState, inputs: SchedulingInput) -> tuple[Sche
             if must_release_nodes(cluster, gang, reasons):
                 new_backoffs[gang.name] = next_backoff(cluster, gang, reasons)
 
-    next_at = next_decision_time(cluster, result, gangs, incomplete, new_backoffs)
+    next_at = next_decision_time(cluster, result, gangs, incomplete, new_backoffs)  # considers ``result.next_at`` too
     return msgspec.structs.replace(result, next_at=next_at), backoffs.by_stored_key(BackoffKind.GANG, new_backoffs)
 
 

@@ -39,6 +39,7 @@ def find_blocked_pods(
     blocked just because kube-scheduler has rejected them on the existing ones.
     """
     pods = tuple(pods)
+    # If several rules block a pod, the last one gives the reason.
     reason_by_pod = pods_in_backoff(cluster, pods, retried) | find_pods_of_failing_workloads(cluster, pods)
     for pod_key, attempts in _attempts_by_pod(cluster, pods).items():
         if len(attempts) >= _MAX_TAINTED_NODES:

@@ -107,6 +107,7 @@ def _wait_or_reject(
     now = cluster.snapshot.now
     previous = cluster.snapshot.in_process_state.unbound_placements.get(pod.key)
     if previous is None or previous.since is None:  # it was not bindable in the last cycle, so its wait begins now
+        # A message is outdated if kube-scheduler wrote it before it knew the node.
         outdated_message = outdated_message_of(cluster, pod, previous, schedulable_since)
         return _Waiting(UnboundPlacement(since=now, scheduler_message=outdated_message), check_at=now + _BIND_TIMEOUT)
 

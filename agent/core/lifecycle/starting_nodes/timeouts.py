@@ -8,7 +8,8 @@ fails the network test          the start of the test      STARTUP_TAINT_TIMEOUT
 is Ready, with another problem  its registration           READY_TIMEOUT           repair is off, or it has a workload
 
 "Repair" is the setting that lets Joinery replace unhealthy nodes. The two network problems do not depend on it, because
-they count as a failed join, like an instance that never registers.
+they count as a failed join, like an instance that never registers. A drifted node that fails the network test gets
+only ``network_test.RESULT_TIMEOUT``.
 
 Each function returns a *step*, which is what to do for one NodeClaim in this cycle: here, to wait or to delete it.
 """
