@@ -5,7 +5,9 @@ The records are back-offs, so they survive a restart of the daemon. There are th
 * ``SEPARATION``, by the ReplicaSet's UID: a pod was released from its ReplicaSet, so that a replacement starts on
   another node. It is written whatever the outcome, so it also slows down moves that something else keeps undoing.
 * ``SECOND_NODE``, by the ReplicaSet's UID: a node for the replica could not be launched, or has not helped.
-* ``ONLY_WORKER`` delays nothing. It lets consolidation bring the replicas back together after a burst.
+* ``ONLY_WORKER``, by node and workload, delays nothing. A cluster with one worker gets a second node for a rollout or a
+  peak, and a replica moves there. Consolidation later reads this record (``may_return_to_only_worker``) as permission
+  to put the replicas on one node again, so that the second node can be removed.
 """
 
 from collections.abc import Iterator
@@ -20,7 +22,7 @@ from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model.inputs.stored_state import Backoff
-from agent.model.kubernetes import NodeClaim
+from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.reasons import Reason
 
 RELEASE_RETRY_PERIOD: Final = timedelta(seconds=30)
@@ -69,16 +71,19 @@ def next_attempt_at(cluster: ClusterState, replicas: ColocatedReplicas) -> datet
     return release.next_attempt_at
 
 
+def _count_attempt(cluster: ClusterState, kind: BackoffKind, pod: Pod, reason: Reason) -> Backoff:
+    """Return the back-off of the pod's ReplicaSet after one more attempt. Each attempt doubles the delay."""
+    previous = backoffs.find_last(cluster.snapshot, kind, pod.owner_uid)
+    return backoffs.after_failure(cluster, kind, previous, reason)
+
+
 def backoffs_after_release(cluster: ClusterState, replicas: ColocatedReplicas, reason: Reason) -> Backoffs:
     """Return the records of a release that is planned now."""
     pod = replicas.pod_to_move
-    previous = backoffs.find_last(cluster.snapshot, BackoffKind.SEPARATION, pod.owner_uid)
-    release = backoffs.after_failure(cluster, BackoffKind.SEPARATION, previous, reason)
-    records = {BackoffKind.SEPARATION.key(pod.owner_uid): release}
+    records = {BackoffKind.SEPARATION.key(pod.owner_uid): _count_attempt(cluster, BackoffKind.SEPARATION, pod, reason)}
     if only_worker := former_only_worker(cluster, replicas):
-        # The second node may exist only for a burst. Without this record, the moved replica would keep it running.
         key = BackoffKind.ONLY_WORKER.key(only_worker_record_name(cluster, pod, only_worker))
-        records[key] = backoffs.after_failure(cluster, BackoffKind.ONLY_WORKER, None, reason)
+        records[key] = backoffs.record_event(cluster, BackoffKind.ONLY_WORKER, reason.message)
     return records
 
 
@@ -96,13 +101,11 @@ def count_delayed_launches(cluster: ClusterState) -> int:
 def is_launch_counted_as_failed(cluster: ClusterState, replicas: ColocatedReplicas, claim: NodeClaim) -> bool:
     """Return whether a back-off has already been started since this NodeClaim was launched for the replicas."""
     previous = backoffs.find_last(cluster.snapshot, BackoffKind.SECOND_NODE, replicas.pod_to_move.owner_uid)
-    return not backoffs.is_new_failure(previous, claim, failed_at=None)
+    return backoffs.is_claim_counted(previous, claim)
 
 
 def back_off_from_launches(cluster: ClusterState, replicas: ColocatedReplicas, message: str) -> Separation:
     """Return a separation that takes no step, and delays the next launch for these replicas."""
-    kind = BackoffKind.SECOND_NODE
-    owner_uid = replicas.pod_to_move.owner_uid
-    previous = backoffs.find_last(cluster.snapshot, kind, owner_uid)
-    failure = backoffs.after_failure(cluster, kind, previous, Reason(SEPARATION_REASON, message))
-    return Separation(backoffs={kind.key(owner_uid): failure}, next_at=failure.until)
+    pod = replicas.pod_to_move
+    failure = _count_attempt(cluster, BackoffKind.SECOND_NODE, pod, Reason(SEPARATION_REASON, message))
+    return Separation(backoffs={BackoffKind.SECOND_NODE.key(pod.owner_uid): failure}, next_at=failure.until)
