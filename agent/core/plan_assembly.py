@@ -16,8 +16,8 @@ from agent.core.disruption.blocked_savings import waste_by_pool
 from agent.core.disruption.disrupt import DisruptionPlan
 from agent.core.disruption.separation.steps import separation_actions
 from agent.core.disruption_blockers.failed_moves import (
-    backoffs_for_failed_moves,
-    backoffs_for_unused_replacements,
+    backoffs_for_pending_pods,
+    backoffs_for_unused_nodes,
     evicted_requests,
 )
 from agent.core.draining import full_node_taints
@@ -93,7 +93,7 @@ def assemble_plan(
     with barrier.guard("unschedulable pods that leak memory"):
         scheduling_failures = failures_with_leak_advice(cluster.snapshot, provisioned.pods, scheduled.failures)
     replacement_backoffs: Backoffs = barrier.run(
-        "replacements that stayed empty", {}, backoffs_for_unused_replacements, cluster
+        "replacements that stayed empty", {}, backoffs_for_unused_nodes, cluster
     )
     notes = barrier.run("notes about replicas on one node", (), colocation_notes.status_notes, cluster)
 
@@ -206,7 +206,7 @@ def _backoffs_for_harmed_pods(cluster: ClusterState, state: InProcessState, barr
     """Return the back-offs for pods that failed to move, or that ran out of memory."""
     backoffs: Backoffs = {}
     with barrier.guard("failed rescheduling"):
-        backoffs |= backoffs_for_failed_moves(cluster, state.evicted_requests)
+        backoffs |= backoffs_for_pending_pods(cluster, state.evicted_requests)
     with barrier.guard("pods that ran out of memory"):
         backoffs |= consolidation_backoffs(cluster) | leak_records(cluster.snapshot)
     return backoffs

@@ -30,16 +30,13 @@ from agent.model.reasons import Reason
 from agent.model.resources import ZERO
 
 
-def _move_backoff(
-    cluster: ClusterState, previous: Backoff | None, failure: str, until: datetime, *, time_format: str, claim: str = ""
-) -> Backoff:
-    """Return the back-off that follows ``previous``. ``failure`` says what became of the replacement pod."""
+def _backoff_reason(failure: str, end: str) -> Reason:
+    """Return the text for the user. ``failure`` says what became of the replacement pod."""
     message = (
         f"when a pod of the same workload was last moved, {failure}; consolidation does not move the workload's pods "
-        f"until {until.strftime(time_format)}, or until you run `joinery resume`"
+        f"until {end}, or until you run `joinery resume`"
     )
-    reason = Reason(BackoffKind.MOVE.code, message)
-    return replace(backoffs.after_failure(cluster, BackoffKind.MOVE, previous, reason, claim=claim), until=until)
+    return Reason(BackoffKind.MOVE.code, message)
 
 
 def _is_backing_off(cluster: ClusterState, pod: Pod) -> bool:
@@ -73,23 +70,24 @@ def evicted_requests(cluster: ClusterState) -> dict[ControllerUid, EvictedReques
     return evicted
 
 
-def backoffs_for_failed_moves(cluster: ClusterState, evicted: Mapping[ControllerUid, EvictedRequests]) -> Backoffs:
+def backoffs_for_pending_pods(cluster: ClusterState, evicted: Mapping[ControllerUid, EvictedRequests]) -> Backoffs:
     """Return a new back-off for each controller whose replacement pod cannot use the capacity planned for it.
 
     ``evicted`` is the result of ``evicted_requests``.
     """
     new_backoffs = {}
     for pod in filter(is_pending, cluster.unbound_pods):
-        failure = _why_replacement_is_pending(cluster, pod, evicted)
+        failure = _why_replacement_pod_is_pending(cluster, pod, evicted)
         if not failure or _is_backing_off(cluster, pod):
             continue
         previous = backoffs.find_last(cluster.snapshot, BackoffKind.MOVE, pod.owner_uid)
         until = backoffs.end_after_failure(cluster.snapshot.now, BackoffKind.MOVE, previous)
-        new_backoffs[pod.owner_uid] = _move_backoff(cluster, previous, failure, until, time_format="%Y-%m-%d")
+        reason = _backoff_reason(failure, f"{until:%Y-%m-%d}")  # it lasts at least a week, so the date is enough
+        new_backoffs[pod.owner_uid] = backoffs.after_failure(cluster, BackoffKind.MOVE, previous, reason)
     return backoffs.by_stored_key(BackoffKind.MOVE, new_backoffs)
 
 
-def _why_replacement_is_pending(
+def _why_replacement_pod_is_pending(
     cluster: ClusterState, pod: Pod, evicted: Mapping[ControllerUid, EvictedRequests]
 ) -> str:
     """Return why a pending replacement pod cannot use its planned capacity, or "" if this is no such pod."""
@@ -106,30 +104,31 @@ def _why_replacement_is_pending(
     return ""
 
 
-# Moves after which the replacement node stays empty
+# Moves after which the new node stays empty
 
 
-def backoffs_for_unused_replacements(cluster: ClusterState) -> Backoffs:
+def backoffs_for_unused_nodes(cluster: ClusterState) -> Backoffs:
     """Return a new back-off for each controller whose pods did not go to the node that consolidation launched."""
-    snapshot = cluster.snapshot
     new_backoffs = {}
     for unused_claim, pod in _pods_that_missed_their_new_node(cluster):
-        previous = backoffs.find_last(snapshot, BackoffKind.MOVE, pod.owner_uid)
-        is_counted_already = not backoffs.is_new_failure(previous, unused_claim, failed_at=None)
-        if is_counted_already or _is_backing_off(cluster, pod):
+        previous = backoffs.find_last(cluster.snapshot, BackoffKind.MOVE, pod.owner_uid)
+        if backoffs.is_claim_counted(previous, unused_claim) or _is_backing_off(cluster, pod):
             continue
-
-        if previous is None:
-            # Other capacity may just have become free by chance. So the first back-off lasts only as long as a moved
-            # pod is left alone anyway.
-            until = snapshot.now + timedelta(seconds=snapshot.settings.move_again_after_seconds)
-        else:
-            until = backoffs.end_after_failure(snapshot.now, BackoffKind.MOVE, previous)
-        failure = f"kube-scheduler did not put its replacement {pod.key} on the node launched for it"
-        new_backoffs[pod.owner_uid] = _move_backoff(
-            cluster, previous, failure, until, time_format="%Y-%m-%d %H:%M UTC", claim=unused_claim.name
-        )
+        new_backoffs[pod.owner_uid] = _backoff_for_unused_node(cluster, previous, unused_claim, pod)
     return backoffs.by_stored_key(BackoffKind.MOVE, new_backoffs)
+
+
+def _backoff_for_unused_node(cluster: ClusterState, previous: Backoff | None, claim: NodeClaim, pod: Pod) -> Backoff:
+    """Return the back-off that follows ``previous``. The first is short, and later ones have the usual length."""
+    snapshot = cluster.snapshot
+    if previous is None:
+        # Other capacity may just have become free by chance, so wait only as long as a moved pod is left alone anyway.
+        until = snapshot.now + timedelta(seconds=snapshot.settings.move_again_after_seconds)
+    else:
+        until = backoffs.end_after_failure(snapshot.now, BackoffKind.MOVE, previous)
+    failure = f"kube-scheduler did not put its replacement {pod.key} on the node launched for it"
+    reason = _backoff_reason(failure, f"{until:%Y-%m-%d %H:%M} UTC")
+    return replace(backoffs.after_failure(cluster, BackoffKind.MOVE, previous, reason, claim=claim.name), until=until)
 
 
 def _pods_that_missed_their_new_node(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Pod]]:
@@ -138,14 +137,14 @@ def _pods_that_missed_their_new_node(cluster: ClusterState) -> Iterator[tuple[No
         old_claim = disruption.claim
         if old_claim is None or old_claim.meta.deleted_at is None or not disruption.policy.is_consolidation:
             continue
-        for name in replacement_names_of(old_claim):
-            new_claim = cluster.claims_by_name.get(name)
+        for new_claim_name in replacement_names_of(old_claim):
+            new_claim = cluster.claims_by_name.get(new_claim_name)
             if new_claim is None:
                 continue
             # The drain must be over, and the new node still empty.
             if _has_reschedulable_pod(cluster, old_node.name) or _has_reschedulable_pod(cluster, new_claim.node_name):
                 continue
-            for pod in _replacements_of_planned_pods(cluster, new_claim, old_claim.meta.deleted_at):
+            for pod in _replacement_pods_meant_for(cluster, new_claim, old_claim.meta.deleted_at):
                 yield new_claim, pod
 
 
@@ -155,7 +154,7 @@ def _has_reschedulable_pod(cluster: ClusterState, node_name: NodeName | None) ->
     return any(is_reschedulable(pod) for pod in cluster.pods_by_node.get(node_name, ()))
 
 
-def _replacements_of_planned_pods(cluster: ClusterState, claim: NodeClaim, drain_start: datetime) -> Iterator[Pod]:
+def _replacement_pods_meant_for(cluster: ClusterState, claim: NodeClaim, drain_start: datetime) -> Iterator[Pod]:
     """Yield the bound pods that were created since the drain began, and replace pods that the NodeClaim was for."""
     stems = [name_stem(pod_key) for pod_key in pods_launched_for(claim)]
     for stem in dict.fromkeys(stems):  # without duplicates
