@@ -6,7 +6,7 @@ A *serving* pod is a ready replica behind a Service, and a *serving worker* is a
 from collections.abc import Iterable, Mapping, Sequence
 
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.serving_workers import first_serving_workers, only_worker_record_name
+from agent.core.disruption_blockers.serving_workers import only_worker_record_name, some_serving_workers
 from agent.core.draining.single_replica_blockers import is_serving
 from agent.core.draining.workloads.workload_replicas import replicas_of, workload_of
 from agent.core.scheduling.node_fit import free_capacity_of, node_allows_pod
@@ -64,7 +64,7 @@ def may_return_to_only_worker(cluster: ClusterState, pod: Pod, worker: Node, to_
     # If a second worker went on serving, the replicas would be separated again at once.
     expected_names = {worker.name} | {candidate.node.name for candidate in to_remove}
     # Listing one more than expected is enough to find an unexpected one.
-    serving_workers = cluster.once(first_serving_workers, len(expected_names) + 1)
+    serving_workers = cluster.once(some_serving_workers, len(expected_names) + 1)
     if any(node.name not in expected_names for node in serving_workers):
         return False
 

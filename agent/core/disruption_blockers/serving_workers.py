@@ -1,11 +1,9 @@
-"""Finds the workers that serve traffic, and tells whether all but the first of them may be there only for a burst.
+"""Finds the *serving workers*: the nodes outside the control plane that run a ready pod behind a Service.
 
-A *serving worker* is a node outside the control plane that runs a ready pod behind a Service. A *burst* is a rollout or
-a peak, for which a cluster gets more nodes for a while.
-
-Replicas that share a node are separated only if the cluster has a second serving worker anyway. If that one came for a
-burst, the moved replica must not keep it running forever. So Joinery records the ``former_only_worker``, and
-consolidation may later gather the replicas there again.
+A small cluster has one such worker, so all replicas share it. Then a *burst*, such as a rollout or a peak, adds a
+second worker, and Joinery moves a replica there. After the burst, that replica must not keep the second worker running
+forever. So ``separation.attempts`` records the ``former_only_worker`` at the move, and
+``consolidation.serving_replicas`` reads that record to let the replica return.
 """
 
 from datetime import UTC, datetime, timedelta
@@ -28,16 +26,17 @@ def has_two_serving_workers(cluster: ClusterState) -> bool:
 
     With only one, replicas are not separated, because a second node could double the bill of a small cluster.
     """
-    return len(cluster.once(first_serving_workers, 2)) > 1
+    return len(cluster.once(some_serving_workers, 2)) > 1
 
 
-def first_serving_workers(cluster: ClusterState, limit: int) -> list[Node]:
-    """Return up to ``limit`` serving workers that are not being removed. The pods of DaemonSets do not count."""
+def some_serving_workers(cluster: ClusterState, limit: int) -> list[Node]:
+    """Return up to ``limit`` serving workers, in no particular order. Unlike a full list, this can stop early."""
     workers = (node for node in cluster.snapshot.nodes if _is_serving_worker(cluster, node))
     return list(islice(workers, limit))
 
 
 def _is_serving_worker(cluster: ClusterState, node: Node) -> bool:
+    """Return whether the node is a serving worker that is not being removed. The pods of DaemonSets do not count."""
     if node.is_control_plane or not is_ready_and_not_disrupted(cluster, node):
         return False
     return any(is_serving(cluster, pod) for pod in cluster.pods_by_node.get(node.name, ()))
@@ -51,21 +50,24 @@ def is_ready_and_not_disrupted(cluster: ClusterState, node: Node) -> bool:
 def former_only_worker(cluster: ClusterState, replicas: ColocatedReplicas) -> Node | None:
     """Return the oldest serving worker if it has served alone, and the others may be there for a burst. Else None.
 
-    Example: worker A joins in January, and worker B on March 1. For the next day, B may be there for a burst whatever
-    the replicas' age, because a burst often creates new replicas too. Later, that holds only for replicas that had
-    settled on their node before B joined.
+    Example: worker A joins in January, and worker B on March 1. For a day, the result is A. After that it is A for
+    replicas that have been ready since February, and None for those that became ready after B had joined.
     """
     workers = cluster.once(_serving_workers_oldest_first)
     if len(workers) <= 1:
         return None
-    first, second = workers[:2]
-    has_served_alone = _joined_at(second) - _joined_at(first) > SETTLING_TIME
-    may_be_burst = _has_joined_recently(cluster, second) or _joined_at(second) > replicas.settled_at
-    return first if has_served_alone and may_be_burst else None
+    oldest, second = workers[:2]
+    if _joined_at(second) - _joined_at(oldest) <= SETTLING_TIME:
+        return None  # they joined within minutes of each other, so the oldest has never really served alone
+    if _has_joined_recently(cluster, second):
+        return oldest  # the replicas' age says nothing, because a burst often creates new replicas too
+    # Replicas are *settled* once all have been ready for ``SETTLING_TIME``. If that was before the second worker
+    # joined, they have run with one worker, and may do so again however long the burst lasts.
+    return oldest if replicas.settled_at < _joined_at(second) else None
 
 
 def recently_added_workers(cluster: ClusterState) -> list[Node]:
-    """Return the serving workers that have joined recently, the oldest first. The very first worker is left out."""
+    """Return the serving workers that have joined recently, the oldest first. The oldest of all is left out."""
     added_workers = cluster.once(_serving_workers_oldest_first)[1:]
     return [node for node in added_workers if _has_joined_recently(cluster, node)]
 
@@ -73,7 +75,7 @@ def recently_added_workers(cluster: ClusterState) -> list[Node]:
 def only_worker_record_name(cluster: ClusterState, pod: Pod, node: Node) -> str:
     """Return the name under which the node is recorded as the ``former_only_worker`` of the pod's workload.
 
-    The record is stored as a back-off of the kind ``ONLY_WORKER``.
+    It is part of the key of an ``ONLY_WORKER`` back-off in the ConfigMap, so its format must not change.
     """
     return f"{node.name}/{workload_of(cluster, pod.owner_uid)}"
 
