@@ -11,7 +11,7 @@
 from datetime import datetime
 
 from agent.core.draining import single_replica_advice
-from agent.core.draining.current_drains import drain_of
+from agent.core.draining.current_drains import drain_of_deleted_claim
 from agent.core.draining.drain_state import Drain, lasts_until_pool_opens, wait_timeout
 from agent.core.draining.evictions.pod_blockers import only_replica_blocker
 from agent.core.draining.workloads import awaited_replacements, workload_recovery, workload_replicas
@@ -40,7 +40,7 @@ def why_cancel_drain(cluster: ClusterState, claim: NodeClaim) -> str:
     waited = cluster.snapshot.now - disruption.drain_started_at
     if waited < wait_timeout(cluster) * _EARLIEST_SHARE_OF_TIMEOUT:
         return ""
-    drain = drain_of(cluster, claim)
+    drain = drain_of_deleted_claim(cluster, claim)
     if drain is None:
         return ""
     message = _why_stuck_until_pool_opens(cluster, drain)

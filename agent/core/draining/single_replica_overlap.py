@@ -11,13 +11,13 @@ volume, such as NFS or EFS, both pods would write at once. So Joinery asks the u
 from datetime import timedelta
 from typing import Final
 
-from agent.core.draining.drain_state import Drain
 from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.scheduling.do_not_disrupt import is_annotated_safe_to_evict
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.scheduling.volume_limits import EBS_DRIVER
 from agent.core.scheduling.volumes import storage_of
 from agent.core.state.cluster import ClusterState
+from agent.core.state.node_disruptions import NodeDisruption
 from agent.model import names
 from agent.model.commands import allow_eviction
 from agent.model.kubernetes import Pod
@@ -53,18 +53,17 @@ def why_eviction_is_unsafe(cluster: ClusterState, pod: Pod) -> str:
     )
 
 
-def pods_left_to_ec2(cluster: ClusterState, drain: Drain) -> list[Pod]:
-    """Return the pods that the drain leaves running until EC2 terminates their instance.
+def pods_left_to_ec2(cluster: ClusterState, disruption: NodeDisruption, pods: list[Pod]) -> list[Pod]:
+    """Return those of the pods that the drain leaves running until EC2 terminates their instance.
 
     A pod whose eviction is unsafe normally blocks its node's disruption. But nothing can block an EC2 interruption, so
     the drain skips the pod. If the instance outlives the ``GRACE_AFTER_DEADLINE``, the drain takes over again.
     """
-    disruption = drain.disruption
     if disruption.claim is None or disruption.claim.interruption is None or disruption.skips_graceful_drain:
         return []
     if disruption.deadline is None or cluster.snapshot.now >= disruption.deadline + GRACE_AFTER_DEADLINE:
         return []
-    return [pod for pod in drain.pods_to_wait_for if why_eviction_is_unsafe(cluster, pod)]
+    return [pod for pod in pods if why_eviction_is_unsafe(cluster, pod)]
 
 
 def _allows_two_writers(cluster: ClusterState, pvc_key: str) -> bool:

@@ -11,7 +11,7 @@ time, no other node of the pool could be disrupted. Repairs of broken nodes have
 
 from enum import Enum, auto
 
-from agent.core.draining.current_drains import drain_of
+from agent.core.draining.current_drains import drain_of_deleted_claim
 from agent.core.draining.drain_state import Drain
 from agent.core.draining.evictions.lasting_protection import is_pod_protected
 from agent.core.draining.evictions.pod_blockers import only_replica_blocker
@@ -32,13 +32,13 @@ class _Wait(Enum):
 
 def waits_only_for_work(cluster: ClusterState, claim: NodeClaim) -> bool:
     """Return whether the NodeClaim's drain has no pod left to move, and waits for pods to finish their work."""
-    drain = drain_of(cluster, claim)
+    drain = drain_of_deleted_claim(cluster, claim)
     return drain is not None and bool(drain.finishing_pods) and not drain.pods_to_move
 
 
 def is_exempt_from_budgets(cluster: ClusterState, claim: NodeClaim) -> bool:
     """Return whether the NodeClaim's drain need not count against its NodePool's disruption budgets."""
-    drain = drain_of(cluster, claim)
+    drain = drain_of_deleted_claim(cluster, claim)
     if drain is None:
         return claim.node_name in cluster.removals.retained_nodes
     wait = _wait_of(cluster, drain)
@@ -51,7 +51,7 @@ def is_exempt_from_budgets(cluster: ClusterState, claim: NodeClaim) -> bool:
 
 def is_exempt_from_repair_budget(cluster: ClusterState, claim: NodeClaim) -> bool:
     """Return whether the NodeClaim's drain need not hold up the repair of other nodes."""
-    drain = drain_of(cluster, claim)
+    drain = drain_of_deleted_claim(cluster, claim)
     if drain is None:
         return claim.node_name in cluster.removals.retained_nodes
     wait = _wait_of(cluster, drain)
