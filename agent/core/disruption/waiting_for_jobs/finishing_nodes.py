@@ -5,6 +5,12 @@ arriving, it would wait forever. So the node gets the taint ``joinery.sh/finishi
 its value. Nothing is evicted or launched in the meantime. If the reason ends, the taint is simply removed.
 
 A *method* is one reason to disrupt nodes, such as drift. The methods have already run and recorded their blockers.
+A node has the taint if all of these hold:
+
+1. It has unfinished work or the taint, and its wait is not endless (``_nodes_to_consider``).
+2. Its pool's disruption budget allows it, and no pending pod needs the node.
+3. A method wants to disrupt it.
+4. It waits for unfinished work (``_gets_taint``), or is tainted and has no lasting blocker (``_keeps_taint``).
 """
 
 from collections import Counter, defaultdict
@@ -41,7 +47,7 @@ def find_finishing_nodes(
 ) -> dict[ClaimName, FinishingNode]:
     """Return the nodes that will be disrupted once their pods finish, by NodeClaim name. The first method wins."""
     pending_by_pool = _pods_pending_for_capacity(plan)
-    blocked_indefinitely = _blocked_indefinitely(plan)
+    recorded_blocks = _recorded_blocks_without_end(plan)
     finishing: dict[ClaimName, FinishingNode] = {}
     tainted_counts: Counter[tuple[PoolName, ReasonCode]] = Counter()
     # Nodes that already have the taint come first, so that it does not wander from node to node.
@@ -49,11 +55,15 @@ def find_finishing_nodes(
         pool = candidate.pool
         pending_pods = pending_by_pool.get(pool.name, ())
         for method in methods:
-            if (
-                _budget_allows_taint(plan, method, pool, tainted_counts[pool.name, method.reason])
-                and not _is_needed_by_pending_pods(plan, candidate, method.reason, pending_pods)
-                and method.why_disrupt(plan.cluster, candidate)
-                and _should_have_taint(plan, candidate, method.reason, blocked_indefinitely)
+            if not _budget_allows_taint(plan, method, pool, tainted_counts[pool.name, method.reason]):
+                continue
+            if _is_needed_by_pending_pods(plan, candidate, method.reason, pending_pods):
+                continue
+            if not method.why_disrupt(plan.cluster, candidate):
+                continue
+            blocker = _main_blocker(plan.cluster, candidate, method.reason)
+            if _gets_taint(plan, candidate, method.reason, blocker) or _keeps_taint(
+                candidate, method.reason, blocker, recorded_blocks
             ):
                 finishing[candidate.claim.name] = FinishingNode(candidate, method.reason)
                 tainted_counts[pool.name, method.reason] += 1
@@ -61,19 +71,29 @@ def find_finishing_nodes(
     return finishing
 
 
-def _should_have_taint(
-    plan: DisruptionPlanBuilder,
+def _gets_taint(
+    plan: DisruptionPlanBuilder, candidate: Candidate, reason: ReasonCode, blocker: DisruptionBlocker | None
+) -> bool:
+    """Return whether the node's main blocker is unfinished work, and its disruption is worth the wait."""
+    if blocker is None or blocker.kind is not BlockerKind.WORK:
+        return False
+    # Only consolidation is optional. ``UnderutilizationMethod`` lists the nodes whose removal would pay. In a cycle
+    # without a search result that list is empty, and ``_keeps_taint`` stops the taint from flapping.
+    return not policy_of(reason).is_consolidation or candidate.claim.name in plan.findings.consolidation.finishing
+
+
+def _keeps_taint(
     candidate: Candidate,
     reason: ReasonCode,
-    blocked_indefinitely: Collection[tuple[str, ReasonCode]],
+    blocker: DisruptionBlocker | None,
+    recorded_blocks: Collection[tuple[str, ReasonCode]],
 ) -> bool:
-    """A node gets the taint if it waits for unfinished work, and keeps it as long as its wait is going to end."""
-    blocker = _main_blocker(plan.cluster, candidate, reason)
-    if blocker is not None and blocker.kind is BlockerKind.WORK and _is_worth_disrupting(plan, candidate, reason):
-        return True
-    if not candidate.is_finishing or (candidate.node.name, reason) in blocked_indefinitely:
+    """Return whether the node has the taint, and neither a method nor its main blocker shows a lasting obstacle."""
+    # What a method has recorded wins, whatever its kind. Only methods know, for example, that a pod fits nowhere.
+    if not candidate.is_finishing or (candidate.node.name, reason) in recorded_blocks:
         return False
-    return blocker is None or _ends_by_itself(blocker)
+    # Methods do not record every blocker in every cycle. Work and a shortage of replicas pass in time.
+    return blocker is None or blocker.is_temporary or blocker.kind in {BlockerKind.WORK, BlockerKind.REPLICAS}
 
 
 def _main_blocker(cluster: ClusterState, candidate: Candidate, reason: ReasonCode) -> DisruptionBlocker | None:
@@ -84,16 +104,6 @@ def _main_blocker(cluster: ClusterState, candidate: Candidate, reason: ReasonCod
     """
     blockers = find_blockers(cluster, candidate, reason)
     return next((b for b in blockers if not should_try_switchover(cluster, candidate, b, reason)), None)
-
-
-def _is_worth_disrupting(plan: DisruptionPlanBuilder, candidate: Candidate, reason: ReasonCode) -> bool:
-    """Only consolidation is optional. Its search knows whether a removal pays, but does not run in every cycle."""
-    return not policy_of(reason).is_consolidation or candidate.claim.name in plan.findings.consolidation.finishing
-
-
-def _ends_by_itself(blocker: DisruptionBlocker) -> bool:
-    """Besides those with an end time, these are unfinished work, and a workload that cannot spare a pod just now."""
-    return blocker.is_temporary or blocker.kind in {BlockerKind.WORK, BlockerKind.REPLICAS}
 
 
 def _budget_allows_taint(
@@ -111,13 +121,13 @@ def _is_needed_by_pending_pods(
 ) -> bool:
     """Return whether the node must stay open for these pods, for which its pool cannot launch a node."""
     if policy_of(reason).is_consolidation:
-        return bool(pods)
+        return bool(pods)  # it is optional, so any shortage stops it; a required disruption yields only if that helps
     # Only the NodeClaim's own taints count, so that the finishing taint does not flap with the node's temporary ones.
     return any(pod_fits_node(plan.cluster, pod, candidate.node, candidate.claim.taints) for pod in pods)
 
 
-def _blocked_indefinitely(plan: DisruptionPlanBuilder) -> set[tuple[str, ReasonCode]]:
-    """Return (node name, reason) for each blocker without an end time, except those of the pool, such as a budget."""
+def _recorded_blocks_without_end(plan: DisruptionPlanBuilder) -> set[tuple[str, ReasonCode]]:
+    """Return (node name, reason) for each recorded blocker without an end time, except the pool's, such as a budget."""
     entries = (*plan.findings.blocked, *plan.findings.consolidation.unconsolidatable)
     return {(e.node, e.reason) for e in entries if e.until is None and e.kind not in POOL_LEVEL_KINDS}
 
