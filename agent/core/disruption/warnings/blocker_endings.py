@@ -7,7 +7,13 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import Final
 
-from agent.core.disruption_blockers.blocker import BlockerKind, BlockingObject, DisruptionBlocker
+from agent.core.disruption_blockers.blocker import (
+    PDB_KINDS,
+    POOL_LEVEL_KINDS,
+    BlockerKind,
+    BlockingObject,
+    DisruptionBlocker,
+)
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.failing_replacement_pods import stalled_move_warnings
 from agent.core.draining.workloads.workload_replicas import replicas_of
@@ -22,13 +28,27 @@ KINDS_NEEDING_USER: Final = frozenset(
     {
         BlockerKind.DATA,
         BlockerKind.NO_CONTROLLER,
-        BlockerKind.TIED_REPLICAS,
+        BlockerKind.TIED_REPLICAS,  # a workload's pods could only be evicted all at once
         BlockerKind.ANNOTATION,
         BlockerKind.NO_TARGET_NODE,
-        BlockerKind.OVERLAP,
+        BlockerKind.OVERLAP,  # an eviction would let two pods write to one volume
     }
 )
-"""The kinds that never end by themselves. A kind that only sometimes does has a case in ``needs_user_action``."""
+"""The kinds that never end by themselves. ``PROTECTED_POD`` is not one: do-not-disrupt can have a duration."""
+_KINDS_JUDGED_BY_CASE: Final = PDB_KINDS | {BlockerKind.REPLICAS, BlockerKind.PROTECTED_POD}
+_KINDS_NOT_REPORTED: Final = POOL_LEVEL_KINDS | {
+    BlockerKind.WORK,
+    BlockerKind.TERMINATING_POD,
+    BlockerKind.BACKOFF,
+    BlockerKind.RECENT_MOVE,
+    BlockerKind.GANG,
+    BlockerKind.CORDON,
+    BlockerKind.ONLY_REPLICA,
+    BlockerKind.NO_SAVING,
+    BlockerKind.LOST_TAG,
+}
+"""The kinds for which ``needs_user_action`` is always false. Listed so that a new kind cannot be overlooked."""
+assert set(BlockerKind) == KINDS_NEEDING_USER | _KINDS_JUDGED_BY_CASE | _KINDS_NOT_REPORTED, "classify the new kind"
 
 
 def needs_user_action(cluster: ClusterState, candidate: Candidate, blocker: DisruptionBlocker) -> bool:
@@ -36,7 +56,7 @@ def needs_user_action(cluster: ClusterState, candidate: Candidate, blocker: Disr
     if _has_known_end(candidate, blocker):
         return False
     match blocker.kind:
-        case BlockerKind.PDB | BlockerKind.NODE_POD_PDB:
+        case BlockerKind.PDB | BlockerKind.NODE_POD_PDB:  # the second protects a per-node pod, such as Longhorn's
             return not may_pdb_recover(cluster, blocker.source)
         case BlockerKind.REPLICAS:
             source = BlockingObject.parse(blocker.source)
@@ -49,18 +69,18 @@ def needs_user_action(cluster: ClusterState, candidate: Candidate, blocker: Disr
 
 
 def _has_known_end(candidate: Candidate, blocker: DisruptionBlocker) -> bool:
-    """Return whether the blocker is sure to end.
-
-    For a PDB, ``until`` is only when to check again, unless the node's terminationGracePeriod overrides the PDB.
-    """
-    ends_at_grace_period = blocker.until is not None and candidate.claim.termination_grace_seconds is not None
-    return blocker.is_temporary or ends_at_grace_period
+    """Return whether the blocker is sure to end. ``until`` is its end time, or for a PDB only when to check again."""
+    if blocker.until is None:
+        return False
+    # Nobody can foresee when a PDB allows an eviction, but the node's terminationGracePeriod overrides it.
+    return blocker.kind not in PDB_KINDS or candidate.claim.termination_grace_seconds is not None
 
 
 def _lacks_replicas_indefinitely(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether the pod's workload is short of ready replicas, with no recovery in sight and no other warning."""
     replicas = replicas_of(cluster, pod.owner_uid)
-    if not replicas.shortage_message or _has_unsettled_pod(cluster, replicas.pods):
+    can_spare_pod = replicas.shortage_message == ""
+    if can_spare_pod or _has_unsettled_pod(cluster, replicas.pods):
         return False
     return not any(replica.meta.uid in cluster.once(_pods_with_replacement_warning) for replica in replicas.pods)
 
