@@ -58,7 +58,9 @@ def long_blocked_warning(cluster: ClusterState, candidate: Candidate, blocked: S
     if not (is_long_due or has_long_running_job):
         return None
 
-    causes = _unexpected(cluster, candidate, _all_causes(cluster, candidate, due.reason, blocked))
+    causes = _own_blockers_or_plan_entry(cluster, candidate, due.reason, blocked)
+    causes = _without_closed_pool_shortages(cluster, candidate, causes)
+    # With an intended blocker, the node would stay even if the user removed all others.
     if not causes or any(cause.kind in _INTENDED_KINDS for cause in causes):
         return None
     description = describe_with_fix(cluster, candidate, causes[0])
@@ -73,7 +75,8 @@ def stalled_warning(cluster: ClusterState, candidate: Candidate, blocked: Sequen
     if due is None or cluster.snapshot.now < _stalled_at(candidate, due):
         return None
 
-    causes = _unexpected(cluster, candidate, _causes_needing_user(cluster, candidate, due.reason, blocked))
+    causes = _causes_needing_user(cluster, candidate, due.reason, blocked)
+    causes = _without_closed_pool_shortages(cluster, candidate, causes)
     if not causes:
         return None
 
@@ -83,10 +86,10 @@ def stalled_warning(cluster: ClusterState, candidate: Candidate, blocked: Sequen
     return with_silencing_advice(Notice("Node", node.name, Reason("NodeKept", message), uid=node.meta.uid), due.reason)
 
 
-def _all_causes(
+def _own_blockers_or_plan_entry(
     cluster: ClusterState, candidate: Candidate, reason: ReasonCode, blocked: Sequence[BlockedNode]
 ) -> list[BlockedNode]:
-    """Return the node's own blockers. Without any, return what stopped the plan, such as a budget that is used up."""
+    """Return the node's own blockers. Without any, return the plan's first entry, such as a used-up budget."""
     blockers = find_blockers(cluster, candidate, reason)
     own = [blocker.as_blocked_node(candidate.node.name, reason) for blocker in blockers]
     return own or [entry for entry in blocked if entry.reason == reason][:1]
@@ -136,25 +139,35 @@ def _due_by_consolidation(candidate: Candidate, oldest_job_start: datetime | Non
 
 def _runs_only_small_jobs(candidate: Candidate) -> bool:
     """Return whether the node has only pods that must finish, and they are small."""
-    if len(candidate.pods_to_wait_for) != len(candidate.pods) or candidate.headroom:
+    holds_spare_capacity = bool(candidate.headroom)  # the plan reserves room here for pods that may come
+    if len(candidate.pods_to_wait_for) != len(candidate.pods) or holds_spare_capacity:
         return False
     allocatable = candidate.node.allocatable
     requests = Resources.total(pod.requests for pod in candidate.pods_to_wait_for)
     return all(_SMALL_JOBS_PER_NODE * amount < allocatable.amount(name) for name, amount in requests.items() if amount)
 
 
-def _unexpected(cluster: ClusterState, candidate: Candidate, causes: list[BlockedNode]) -> list[BlockedNode]:
-    """Return the causes, less the shortages that are normal while a pool is closed or has just opened."""
-    if not causes:
-        return []
+def _without_closed_pool_shortages(
+    cluster: ClusterState, candidate: Candidate, causes: list[BlockedNode]
+) -> list[BlockedNode]:
+    if causes and _are_shortages_expected(cluster, candidate):
+        return [cause for cause in causes if not _is_lack_of_nodes_or_replicas(cluster, candidate, cause)]
+    return causes
+
+
+def _are_shortages_expected(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether a lack of nodes or replicas is explained by the pool being closed, or having just opened."""
     now = cluster.snapshot.now
     is_or_was_closed = _is_closed(candidate.pool, now) or _is_closed(candidate.pool, now - _JUST_OPENED_FOR)
-    if not is_or_was_closed or _stalled_long_ago_while_open(cluster, candidate):
-        return causes
-    return [cause for cause in causes if not _is_lack_of_nodes_or_replicas(cluster, candidate, cause)]
+    return is_or_was_closed and not _stalled_long_ago_while_open(cluster, candidate)
 
 
 def _stalled_long_ago_while_open(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether the node's blockers predate the closed hours, so that those do not explain them.
+
+    A node that stalls on Monday at noon has no warning on Monday night, but keeps it from Tuesday night on. One that
+    drifts just before its pool closes stalls while it is closed, which shows nothing about the open hours.
+    """
     due = _due_by_drift_or_expiry(cluster, candidate)
     if due is None:
         return False
