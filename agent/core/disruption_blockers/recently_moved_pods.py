@@ -30,7 +30,7 @@ def movable_again_at(cluster: ClusterState, pod: Pod) -> datetime | None:
     """Return when a pod that has just been moved may be moved again, or None if it may be moved now."""
     snapshot = cluster.snapshot
     created_at = pod.meta.created_at
-    period = snapshot.configmap.stored.recent_moves.get(pod.owner_uid)
+    period = snapshot.configmap.stored.recent_moves.get(pod.owner_uid)  # an ``ONGOING`` one ends in the far future
     if period is None or created_at is None or not period.start <= created_at <= period.end:
         return None
     movable_at = created_at + timedelta(seconds=snapshot.settings.move_again_after_seconds)

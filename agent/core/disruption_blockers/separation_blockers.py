@@ -165,7 +165,7 @@ def _burst_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
     """Return a message if a moved replica could keep running a node that came only for a rollout or a peak, or ""."""
     when_empty_pools = {pool.name for pool in cluster.snapshot.pools if pool.consolidation_policy == "WhenEmpty"}
     if not when_empty_pools or former_only_worker(cluster, replicas) is None:
-        return ""
+        return ""  # consolidation can remove the node, or the cluster has several workers even without a burst
     for node in recently_added_workers(cluster):
         if node.meta.labels.get(names.NODEPOOL) in when_empty_pools:
             return (

@@ -85,7 +85,7 @@ class Separation(msgspec.Struct, frozen=True):
 
 
 def with_separation(scheduled: SchedulingResult, separation: Separation) -> SchedulingResult:
-    """Return the scheduling result with the replica's placement and launch added."""
+    """Return the scheduling result with the replica's placement and launch added. A launch must be the only one."""
     match separation.step:
         case None | AwaitReplacementPod():
             return scheduled

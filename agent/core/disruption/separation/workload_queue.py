@@ -49,7 +49,7 @@ def _rotated(owner_uids: list[str], now: datetime) -> list[str]:
 
 
 def _owners_with_move_in_progress(cluster: ClusterState) -> Iterator[str]:
-    """Yield the UIDs of the controllers for which a pod is being released, a node tainted, or a node launched."""
+    """Yield the UIDs of the controllers whose separation may have begun. The caller drops those on several nodes."""
     yield from attempts.owners_with_recent_release(cluster)
     for node in cluster.snapshot.nodes:
         if node.has_move_taint:

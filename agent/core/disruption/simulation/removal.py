@@ -41,7 +41,8 @@ class RemovalSimulation(msgspec.Struct, frozen=True):
     unschedulable_pods: frozenset[PodKey] = frozenset()
     """All pods of the removed nodes that get no node, including those that wait because launches are suspended.
 
-    There can be some although no node is stuck: placeholders for spare capacity that can be launched after the removal.
+    There can be some although no node is stuck: placeholders for spare capacity that can be launched after the removal,
+    and pods that only the launch rate delays, if the nodes may be replaced in steps.
     """
 
     def first_blocker(self) -> DisruptionBlocker:

@@ -114,7 +114,8 @@ def _extract_replacement(
     cluster: ClusterState, before: SchedulingResult, after: SchedulingResult, launch_reason: Reason
 ) -> Replacement:
     """Return the launches that ``after`` adds to ``before``, and the plan's scheduling result with them."""
-    # The scheduler returns the launches that were already decided first, in their order.
+    # The scheduler returns the launches that were already decided first, in their order. The static pools' launches
+    # are not in ``before``, so they count as new.
     earlier_launches = after.launches[: len(before.launches)]
     new_launches: list[Launch] = []
     for launch in after.launches[len(earlier_launches) :]:

@@ -107,7 +107,7 @@ def _static_nodes_without_replacement(nodes: Iterable[Candidate], outcome: Resch
 
 
 def _is_headroom_that_can_wait(cluster: ClusterState, pod: UnplacedPod, reason: ReasonCode) -> bool:
-    """Return whether the pod is headroom that is only blocked by a limit that its own node counts against.
+    """Return whether the pod is headroom that some pool rejects for a limit, which the removal may free.
 
     The headroom can then be launched once the node is gone. Consolidation is optional, so it never accepts that gap.
     """

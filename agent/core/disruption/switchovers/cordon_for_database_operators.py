@@ -101,6 +101,7 @@ def _new_cordons(
         return policy_of(reason).ec2_deadline is None
 
     cordon_requests: dict[str, CordonRequest] = {}
+    # Nodes with an EC2 deadline sort first, so the limits below go to them.
     for candidate, reason in sorted(_nodes_blocked_by_operators(plan, blocked), key=lacks_ec2_deadline):
         # An operator needs an uncordoned node to switch over to, so only one node with pods is cordoned at a time.
         if candidate.pods and (is_switchover_ongoing or _has_eviction_under_way(cluster, candidate)):

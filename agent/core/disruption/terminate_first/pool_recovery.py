@@ -36,6 +36,7 @@ def is_pool_short_or_miscounted(plan: DisruptionPlanBuilder, candidate: Candidat
 
 def _claims_to_wait_for(cluster: ClusterState, candidate: Candidate) -> list[NodeClaim]:
     """Return the NodeClaims of the node's pool, except those whose drain only waits, for example for a long Job."""
+    # An unready node is treated as a repair, which waits for fewer drains than other disruptions do.
     is_unready = candidate.node.ready != "True"
     pool_claims = [claim for claim in cluster.snapshot.claims if claim.pool == candidate.pool.name]
     is_exempt = is_exempt_from_repair_budget if is_unready else is_exempt_from_budgets

@@ -48,7 +48,7 @@ def suspected_limit(cluster: ClusterState, candidate: Candidate) -> Limit | None
     settings = cluster.snapshot.settings
     if len(cluster.snapshot.claims) >= settings.max_nodes:
         return Limit("maxNodes allows no more nodes", "raise that setting")
-    if settings.max_price_nano_usd is not None:
+    if settings.max_price_nano_usd is not None:  # only a guess; the caller's simulation compares the prices
         return Limit("maxPricePerHour allows no more nodes", "raise that setting")
     return None
 

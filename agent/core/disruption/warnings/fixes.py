@@ -24,6 +24,7 @@ def describe_with_fix(cluster: ClusterState, candidate: Candidate, cause: Blocke
 def _message_of(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> str:
     """Return the cause's message. For data, it names any further blocker, so that no data is given up in vain."""
     if cause.kind == BlockerKind.DATA:
+        # Unlike ``find_blockers``, this appends the further blocker to the message.
         detailed = find_first_blocker(cluster, candidate, cause.reason)
         if detailed is not None and detailed.kind == BlockerKind.DATA:
             return detailed.message

@@ -55,7 +55,8 @@ def blocked_by_protected_pod(cluster: ClusterState, candidate: Candidate) -> Dis
         protection_end = protected_until(pod, now)
         if protection_end is None or pod in candidate.must_finish_pods:
             continue
-        annotation = find_pod_protection(pod) or names.DO_NOT_DISRUPT  # the first finds only permanent protections
+        # Without a permanent protection, it is do-not-disrupt with a duration.
+        annotation = find_pod_protection(pod) or names.DO_NOT_DISRUPT
         message = f'pod {pod.key} is annotated {annotation}: "{pod.meta.annotations.get(annotation)}"'
         is_permanent = protection_end == datetime.max.replace(tzinfo=now.tzinfo)
         if not is_permanent:

@@ -72,7 +72,7 @@ def _describe_unreached_node(cluster: ClusterState, pod: Pod, own_node: Node) ->
     unreached_nodes = nodes_out_of_reach(cluster, pod, own_node)
     replicas = replicas_of(cluster, pod.owner_uid)
     unreached_count = sum(replicas.count_by_node[node.name] for node, _why_unreached in unreached_nodes)
-    # Both sides count the pods that exist. ``replicas.size`` is how many there should be.
+    # ``replicas.pods`` are the pods that exist, including this one, whose own node is reached.
     is_only_reached_replica = unreached_count == len(replicas.pods) - 1
 
     for node, why_unreached in unreached_nodes:
