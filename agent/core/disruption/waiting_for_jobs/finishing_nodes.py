@@ -62,9 +62,8 @@ def find_finishing_nodes(
             if not method.why_disrupt(plan.cluster, candidate):
                 continue
             blocker = _main_blocker(plan.cluster, candidate, method.reason)
-            if _gets_taint(plan, candidate, method.reason, blocker) or _keeps_taint(
-                candidate, method.reason, blocker, recorded_blocks
-            ):
+            gets_taint = _gets_taint(plan, candidate, method.reason, blocker)
+            if gets_taint or _keeps_taint(candidate, method.reason, blocker, recorded_blocks):
                 finishing[candidate.claim.name] = FinishingNode(candidate, method.reason)
                 tainted_counts[pool.name, method.reason] += 1
                 break
