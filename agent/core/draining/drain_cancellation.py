@@ -8,7 +8,7 @@
 ``drain_state.wait_timeout``: how long a drain waits before it warns (the setting handOverSeconds).
 """
 
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from agent.core.draining import single_replica_advice
 from agent.core.draining.current_drains import drain_of_deleted_claim
@@ -18,7 +18,7 @@ from agent.core.draining.workloads import awaited_replacements, workload_recover
 from agent.core.scheduling.eviction_rules import find_violated_pdb
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
-from agent.core.state.disruption_policies import Urgency
+from agent.core.state.disruption_policies import DisruptionPolicy, Urgency
 from agent.core.state.removals import disruption_of
 from agent.model.kubernetes import NodeClaim
 
@@ -33,37 +33,37 @@ _SLOW_START_SHARE_OF_TIMEOUT = 0.9
 def why_cancel_drain(cluster: ClusterState, claim: NodeClaim) -> str:
     """Return why the NodeClaim's drain should be canceled, or "" if it should continue."""
     disruption = disruption_of(cluster, claim)
-    if disruption is None or disruption.drain_started_at is None:
+    if disruption is None or disruption.drain_started_at is None or not _is_optional(disruption.policy):
         return ""
-    if disruption.policy.urgency > Urgency.DRIFT:
-        return ""  # more urgent drains, as for expiry, repair or a deletion, are never canceled
     waited = cluster.snapshot.now - disruption.drain_started_at
     if waited < wait_timeout(cluster) * _EARLIEST_SHARE_OF_TIMEOUT:
         return ""
     drain = drain_of_deleted_claim(cluster, claim)
     if drain is None:
         return ""
-    message = _why_stuck_until_pool_opens(cluster, drain)
-    if not message and disruption.is_consolidation_without_deadline and waited >= wait_timeout(cluster):
-        return _why_stuck_on_only_replica(cluster, drain)
-    return message
+    return _why_stuck_until_pool_opens(cluster, drain) or _why_stuck_on_only_replica(cluster, drain, waited)
 
 
-def _why_stuck_on_only_replica(cluster: ClusterState, drain: Drain) -> str:
-    """Return a message if the drain waits for a Service's only pod, and no second one is on its way; else ""."""
+def _is_optional(policy: DisruptionPolicy) -> bool:
+    """Return whether the node could stay: true for consolidation or drift, false for expiry, repair or a deletion."""
+    # EC2 maintenance is no more urgent than drift, but it comes whether or not the node is drained.
+    return policy.urgency <= Urgency.DRIFT and policy.ec2_deadline is None
+
+
+def _why_stuck_on_only_replica(cluster: ClusterState, drain: Drain, waited: timedelta) -> str:
+    """Return a message if a consolidation has waited a whole timeout for a Service's only pod; else ""."""
+    if not drain.disruption.is_consolidation_without_deadline or waited < wait_timeout(cluster):
+        return ""
     for pod in drain.pods_to_move:
-        if workload_replicas.replicas_of(cluster, pod.owner_uid).lacks_replacement:
-            continue  # the replacement of an evicted pod is still to become ready, and will be the second replica
-        if only_replica_blocker(cluster, drain, pod):
+        is_second_replica_coming = workload_replicas.replicas_of(cluster, pod.owner_uid).lacks_replacement
+        if not is_second_replica_coming and only_replica_blocker(cluster, drain, pod):
             return single_replica_advice.describe_only_replica(cluster, pod)
     return ""
 
 
 def _why_stuck_until_pool_opens(cluster: ClusterState, drain: Drain) -> str:
     """Return a message if the NodePool is closed, a PDB blocks the drain, and nothing changes any more; else ""."""
-    disruption = drain.disruption
-    is_due_for_maintenance = disruption.policy.ec2_deadline is not None
-    if disruption.skips_graceful_drain or is_due_for_maintenance or not lasts_until_pool_opens(cluster, drain):
+    if drain.disruption.skips_graceful_drain or not lasts_until_pool_opens(cluster, drain):
         return ""
     violation = find_violated_pdb(cluster, drain.pods_to_move)
     if violation is None:
@@ -86,7 +86,8 @@ def _give_up_time(cluster: ClusterState, drain: Drain) -> datetime:
     workloads = (workload_replicas.replicas_of(cluster, pod.owner_uid) for pod in drain.pods_to_move)
     last_change_at = max(workload_recovery.last_change(workload, drain.began_at) for workload in workloads)
     stuck_at = last_change_at + timeout * _UNCHANGED_SHARE_OF_TIMEOUT
-    # A replacement pod that starts slowly may yet satisfy the PDB. That of any workload in the cluster counts.
+    # A slowly starting pod may yet satisfy the PDB. This does not check that the pod is one of the PDB's: at worst,
+    # an unrelated pod delays the cancellation, which still comes before the drain warns.
     if cluster.once(awaited_replacements.find_unready_replacement):
         return max(stuck_at, drain.began_at + timeout * _SLOW_START_SHARE_OF_TIMEOUT)
     return stuck_at
