@@ -2,7 +2,10 @@
 
 ``eviction_order`` sorts pods into Karpenter's four tiers. This module refines that order, so that a pod runs for as
 long as others need it: DaemonSet pods while they carry traffic, a database until its clients have stopped, and an
-admission webhook until the other pods are recreated. ``drain_steps`` then asks whether each of these pods has to wait.
+admission webhook until the other pods are recreated.
+
+``drain_steps`` gets the ``due_pods``, drops those that have a blocker, and passes the rest to
+``most_constrained_first``, which may delay some more.
 
 All pods that must go are in ``Drain.pods_to_wait_for``. Each is tied to the node (as a DaemonSet's pod is), or is left
 to finish its work (``finishing_pods``), or else is one of the ``pods_to_move``. Some pods are also:
@@ -13,6 +16,7 @@ to finish its work (``finishing_pods``), or else is one of the ``pods_to_move``.
 
 from collections.abc import Sequence
 from datetime import timedelta
+from enum import IntEnum, auto
 
 from agent.core.draining import eviction_order
 from agent.core.draining.databases_at_closing import is_database
@@ -30,6 +34,14 @@ from agent.model.kubernetes import Pod
 
 MOST_CONSTRAINED_FIRST_FOR = timedelta(minutes=1)
 """How long into a drain ``most_constrained_first`` delays pods. A webhook may reject a pod's eviction forever."""
+
+
+class _Rank(IntEnum):
+    """The order within a tier. A single-replica database outlasts its clients, so that their last writes reach it."""
+
+    CLIENT = auto()
+    POSSIBLE_DATABASE = auto()  # a single replica with storage, which may also be another database's client
+    DATABASE = auto()
 
 
 def due_pods(cluster: ClusterState, drain: Drain) -> list[Pod]:
@@ -51,9 +63,9 @@ def due_pods(cluster: ClusterState, drain: Drain) -> list[Pod]:
 
 
 def _pods_not_held_back(cluster: ClusterState, drain: Drain) -> list[Pod]:
-    """Return the candidates: first pods that are rescheduled, then those left pending, last those tied to the node."""
+    """Return the pods to wait for, less the spared ones and those that must keep running in this phase of the drain."""
     gets_requests = late_requests.termination_blocker(cluster, drain) is not None  # from a load balancer
-    left_pending = [pod for pod in drain.pods_to_move if drain.will_leave_pending(pod)]
+    left_pending = [pod for pod in drain.pods_to_move if _is_left_pending(drain, pod)]
     has_pods_to_reschedule = len(left_pending) < len(drain.pods_to_move)
 
     candidates = [pod for pod in drain.pods_to_wait_for if pod not in drain.spared_pods]
@@ -71,17 +83,16 @@ def _is_left_pending(drain: Drain, pod: Pod) -> bool:
 
 
 def _due_early(cluster: ClusterState, drain: Drain, candidates: Sequence[Pod]) -> list[Pod]:
+    """Return the candidates that skip their tier: EBS controllers and, if there is a deadline, serving replicas."""
     # The EBS driver's controller is a critical pod, and would come last. But volumes wait until it has moved.
     ebs_controllers = [pod for pod in candidates if is_ebs_controller(pod) and not _is_left_pending(drain, pod)]
     if drain.disruption.deadline is None:
         return ebs_controllers
     # Replicas need time to be evicted one by one, which a slow pod of a lower tier could use up.
-    others = (
-        pod
-        for pod in candidates
-        if pod not in ebs_controllers and not replica_roles.may_be_single_database(cluster, pod)
-    )
-    return ebs_controllers + [pod for pod in others if replica_roles.is_serving_replica(cluster, pod)]
+    replicas = [
+        pod for pod in candidates if replica_roles.is_serving_replica(cluster, pod) and pod not in ebs_controllers
+    ]
+    return ebs_controllers + [pod for pod in replicas if _rank_of(cluster, pod) is _Rank.CLIENT]
 
 
 def _due_by_deadline(cluster: ClusterState, drain: Drain) -> list[Pod]:
@@ -91,22 +102,22 @@ def _due_by_deadline(cluster: ClusterState, drain: Drain) -> list[Pod]:
 
 
 def _first_within_tier(cluster: ClusterState, drain: Drain, tier: Sequence[Pod]) -> list[Pod]:
-    """Return the pods of a tier that go first. The order is: clients, possible databases, databases, webhooks."""
+    """Return the pods of a tier that go first: those of the lowest ``_Rank``, but webhooks only after all others."""
     # The replacements of the other pods may need an admission webhook.
     pods = [pod for pod in tier if not replica_roles.may_be_sole_webhook(cluster, pod)] or list(tier)
-
-    # A single-replica database runs until its possible clients have stopped, so that their last writes reach it.
-    clients = _possible_clients(cluster, pods)
-    has_no_database = len(clients) == len(pods)
-    if has_no_database or all(_would_block_database_forever(cluster, drain, pod) for pod in clients):
+    ranks = {pod.key: _rank_of(cluster, pod) for pod in pods}
+    if len(set(ranks.values())) <= 1:
         return pods
-    return clients
+    lowest_rank = min(ranks.values())
+    first_pods = [pod for pod in pods if ranks[pod.key] is lowest_rank]
+    is_deadlock = all(_would_block_database_forever(cluster, drain, pod) for pod in first_pods)
+    return pods if is_deadlock else first_pods
 
 
-def _possible_clients(cluster: ClusterState, pods: Sequence[Pod]) -> list[Pod]:
-    """Return the pods that cannot be a single-replica database or, without any, those not recognized as a database."""
-    certain_clients = [pod for pod in pods if not replica_roles.may_be_single_database(cluster, pod)]
-    return certain_clients or [pod for pod in pods if not is_database(pod)]
+def _rank_of(cluster: ClusterState, pod: Pod) -> _Rank:
+    if not replica_roles.may_be_single_database(cluster, pod):
+        return _Rank.CLIENT
+    return _Rank.DATABASE if is_database(pod) else _Rank.POSSIBLE_DATABASE
 
 
 def _would_block_database_forever(cluster: ClusterState, drain: Drain, client: Pod) -> bool:
@@ -122,6 +133,7 @@ def most_constrained_first(cluster: ClusterState, drain: Drain, unblocked_pods: 
     pods = [pod for pod in unblocked_pods if is_evictable(drain, pod, now)]
     if drain.disruption.skips_graceful_drain or now - drain.began_at >= MOST_CONSTRAINED_FIRST_FOR:
         return pods
+    # A pod whose PodDisruptionBudget refuses its eviction takes no node now, so no other pod waits for it.
     competing = [
         pod for pod in pods if pod.key in drain.placements.ready_targets and not pdbs_blocking_eviction(cluster, pod)
     ]
