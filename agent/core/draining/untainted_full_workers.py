@@ -7,10 +7,15 @@ tainted, all new replicas would land on the other. Without Joinery they would ha
 So where some pods would have exactly one untainted node to choose from, one full worker gets no taint. There is no
 exemption for pods that can use a node of Joinery's, which was sized for pods that would otherwise overfill the worker.
 
-Here, a node is *tainted* if it is in ``full_nodes`` and not exempt, whether or not the Node has the taint yet.
+* A node is *tainted* if it is in ``full_nodes`` and not exempt, whether or not the Node has the taint yet.
+* A *sample* is one pod that stands for all replicas that may use the same nodes. Its *group* is those fixed workers.
+
+One exemption can call for another. Say workers B and C are full, and the groups are {A, B} and {B, C}. B is exempted as
+the alternative to A. That makes it the only untainted worker of the second group, so C is exempted too.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Hashable, Iterable, Sequence
+from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -32,8 +37,13 @@ EXEMPTION_HYSTERESIS: Final = 0.1
 """How much more free memory a tainted worker needs to take over an exemption, as a share of the exempt one's memory."""
 
 
+@dataclass(frozen=True, eq=False)  # hashed by identity, so that ``ClusterState.once`` can take it as an argument
+class _Sample:
+    pod: Pod
+
+
 class _WorkerGroup(NamedTuple):
-    """The fixed workers that one of the ``_sample_replicas`` may use. A worker can be in several groups."""
+    """The fixed workers that one sample may use. A worker can be in several groups."""
 
     not_full: list[Node]
     full: list[Node]
@@ -56,7 +66,7 @@ def workers_exempt_from_taint(
     """
     groups = _scarce_groups(cluster, full_nodes, draining_nodes)
     exempt_nodes: set[NodeName] = set()
-    # Start again after each exemption. The exempted worker may be the only untainted one of another group.
+    # The order of the groups can matter: the first one in need picks a worker, which later ones then count.
     while (node := _next_exemption(cluster, groups, exempt_nodes, moving_pods)) is not None:
         exempt_nodes.add(node.name)
     return exempt_nodes
@@ -65,7 +75,7 @@ def workers_exempt_from_taint(
 def _scarce_groups(
     cluster: ClusterState, full_nodes: Collection[NodeName], draining_nodes: Collection[str]
 ) -> list[_WorkerGroup]:
-    """Return a group for each sample replica that has no node of Joinery's, and at most one worker that is not full."""
+    """Return a group for each sample that has no node of Joinery's, and at most one worker that is not full."""
     workers = [node for node in cluster.once(_schedulable_nodes).fixed if node.name not in draining_nodes]
     full_workers = [node for node in workers if node.name in full_nodes]
     if not full_workers:
@@ -73,10 +83,12 @@ def _scarce_groups(
     other_workers = [node for node in workers if node.name not in full_nodes]
 
     groups: list[_WorkerGroup] = []
-    for pod in _samples_without_launched_node(cluster, draining_nodes):
-        not_full = _candidates(cluster, pod, other_workers, limit=2)  # two are enough to keep replicas apart
+    for sample in cluster.once(_samples):
+        if _can_use_launched_node(cluster, sample, draining_nodes):
+            continue
+        not_full = _candidates(cluster, sample, other_workers, limit=2)  # two are enough to keep replicas apart
         if len(not_full) <= 1:
-            groups.append(_WorkerGroup(not_full, _candidates(cluster, pod, full_workers)))
+            groups.append(_WorkerGroup(not_full, _candidates(cluster, sample, full_workers)))
     return groups
 
 
@@ -137,30 +149,32 @@ def _is_schedulable(node: Node) -> bool:
     return node.ready == "True" and not node.unschedulable and not is_being_removed
 
 
-def _sample_replicas(cluster: ClusterState) -> list[Pod]:
-    """Return a pod without any scheduling rules, and one pod for each set of rules that Services' replicas have."""
+def _samples(cluster: ClusterState) -> list[_Sample]:
+    """Return a sample without any scheduling rules, and one for each set of rules that Services' replicas have."""
     ready_pod_by_owner = {pod.owner_uid: pod for pod in cluster.bound_pods if pod.ready}
-    sample_by_rules: dict[object, Pod] = {}
+    pod_by_rules: dict[Hashable, Pod] = {}
     for pod in ready_pod_by_owner.values():
         if is_serving(cluster, pod) and replicas_of(cluster, pod.owner_uid).size > 1 and avoids_full_nodes(pod):
-            rules = (pod.tolerations, frozenset(pod.node_selector.items()), pod.affinity_terms)
-            # Each replica has volumes of its own, so this pod's say nothing about the others.
-            sample_by_rules.setdefault(rules, replace(pod, claims=(), extra_node_terms=()))
+            # Each replica has volumes of its own, so drop this pod's, and their node affinity (``extra_node_terms``).
+            pod_by_rules.setdefault(_scheduling_rules(pod), replace(pod, claims=(), extra_node_terms=()))
     pod_without_rules = Pod(Meta(""))  # stands for ordinary pods, even if none of them runs yet
-    return [pod_without_rules, *sample_by_rules.values()]
+    return [_Sample(pod) for pod in (pod_without_rules, *pod_by_rules.values())]
 
 
-def _samples_without_launched_node(cluster: ClusterState, draining_nodes: Collection[str]) -> list[Pod]:
-    """Return those of the ``_sample_replicas`` that can use none of Joinery's nodes, or only draining ones."""
-    # For speed, the search stops early: if 2 nodes are draining, any 3 include one that is not.
-    samples = cluster.once(_samples_with_launched_nodes, len(draining_nodes) + 1)
-    return [pod for pod, nodes in samples if all(node.name in draining_nodes for node in nodes)]
+def _scheduling_rules(pod: Pod) -> Hashable:
+    """Return the fields by which ``is_candidate_node`` picks a sample's nodes. Pods that agree in them share one."""
+    return pod.tolerations, frozenset(pod.node_selector.items()), pod.affinity_terms
 
 
-def _samples_with_launched_nodes(cluster: ClusterState, limit: int) -> list[tuple[Pod, list[Node]]]:
-    launched_nodes = cluster.once(_schedulable_nodes).launched
-    return [(pod, _candidates(cluster, pod, launched_nodes, limit)) for pod in cluster.once(_sample_replicas)]
+def _can_use_launched_node(cluster: ClusterState, sample: _Sample, draining_nodes: Collection[str]) -> bool:
+    """Return whether the sample can use a node of Joinery's that is not draining."""
+    limit = len(draining_nodes) + 1  # for speed: if 2 nodes are draining, any 3 include one that is not
+    return any(node.name not in draining_nodes for node in cluster.once(_launched_candidates, sample, limit))
 
 
-def _candidates(cluster: ClusterState, pod: Pod, nodes: Iterable[Node], limit: int | None = None) -> list[Node]:
-    return list(islice((node for node in nodes if is_candidate_node(cluster, pod, node)), limit))
+def _launched_candidates(cluster: ClusterState, sample: _Sample, limit: int) -> list[Node]:
+    return _candidates(cluster, sample, cluster.once(_schedulable_nodes).launched, limit)
+
+
+def _candidates(cluster: ClusterState, sample: _Sample, nodes: Iterable[Node], limit: int | None = None) -> list[Node]:
+    return list(islice((node for node in nodes if is_candidate_node(cluster, sample.pod, node)), limit))
