@@ -57,6 +57,11 @@ def usable_memory_bytes(node: Node) -> int:
     return min(node.allocatable.memory_bytes, node.capacity.memory_bytes - system_bytes)
 
 
+def was_oom_killed(eviction: KubeletEviction) -> bool:
+    """Return whether the kernel killed a container, as opposed to the kubelet evicting the pod."""
+    return eviction.message == OOM_KILLED
+
+
 def ran_out_of_memory(eviction: KubeletEviction) -> bool:
     """Return whether a running pod was stopped because its node ran out of memory."""
     return eviction.message == OOM_KILLED or "resource: memory" in eviction.message

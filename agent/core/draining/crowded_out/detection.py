@@ -3,12 +3,12 @@
 A pod that uses far more than it requests is evicted by the kubelet or killed by the kernel, and often restarts on the
 same full node. It is never Pending, because its requests fit, so an autoscaler would not normally react.
 
-A "failure" is one such eviction or kill, recorded as a ``KubeletEviction``. From its workload's second failure on, a
-pod is "crowded out". Each cycle's result is saved in ``in_process_state.out_of_memory_pods`` for the next one:
+A "failure" is one such eviction or kill. The type ``KubeletEviction`` records both. From its workload's second failure
+on, a pod is "crowded out". Its record, an ``OutOfMemoryPod``, is saved for the next cycle:
 
 * While the failed pod's replacement is on a full node, that is the crowded-out pod, and ``seen_at`` is the present.
-* While no replacement has a node, the previous entry is kept, for ``_REPLACEMENT_EXPECTED_WITHIN``.
-* Once the replacements have enough memory, or cannot be moved, the entry is dropped.
+* While no replacement has a node, the previous record is kept, for ``_REPLACEMENT_EXPECTED_WITHIN``.
+* Once the replacements have enough memory, or cannot be moved, the record is dropped.
 
 Workloads are identified by keys such as "Deployment shop/web". ``Pod.requests`` is the memory that Joinery plans with:
 the pod's request, plus what it is known to use beyond that.
@@ -28,34 +28,36 @@ from agent.core.scheduling.pod_classification import is_expendable, local_volume
 from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.core.state.failing_pods import MAX_TIME_BETWEEN_CRASHES
-from agent.core.state.kubelet_evictions import OOM_KILLED, memory_evictions_by_workload, usable_memory_bytes
+from agent.core.state.kubelet_evictions import memory_evictions_by_workload, usable_memory_bytes, was_oom_killed
 from agent.model import names
 from agent.model.inputs.memory_usage import KubeletEviction, OutOfMemoryPod
-from agent.model.kubernetes import Pod
+from agent.model.kubernetes import Node, Pod
 
 CLOCK_SKEW: Final = timedelta(seconds=5)
 """How far two clocks may differ. A kubelet dates an eviction, and the API server dates the replacement pod."""
 _FAILURE_IS_RECENT_FOR: Final = MAX_TIME_BETWEEN_CRASHES
-_REPLACEMENT_EXPECTED_WITHIN: Final = MAX_TIME_BETWEEN_CRASHES
+"""A pod that still lacked memory would have failed again within this time, despite the kubelet's restart delay."""
+_REPLACEMENT_EXPECTED_WITHIN: Final = _FAILURE_IS_RECENT_FOR
+"""A pod that has gone is remembered for as long as a failure is recent."""
 
 
 def find_crowded_out_pods(cluster: ClusterState) -> dict[str, OutOfMemoryPod]:
-    """Return the pods that need another node, by workload key; at most one for each node. For ``ClusterState.once``.
+    """Return the crowded-out pods by workload key; at most one for each node. For ``ClusterState.once``.
 
-    Only an eviction or a kill begins this, so a neighbor whose usage comes and goes launches no nodes.
+    A full node is not enough without failures. Otherwise every brief peak in memory use would launch a node.
     """
     snapshot = cluster.snapshot
-    latest_failures = _repeatedly_hit_workloads(cluster)
+    latest_failures = _repeatedly_failing_workloads(cluster)
     if not (latest_failures and snapshot.settings.count_used_memory and snapshot.pools):
         return {}
 
     pods_of = pods_by_workload(snapshot)
-    entries: dict[str, OutOfMemoryPod] = {}
+    records: dict[str, OutOfMemoryPod] = {}
     for workload, failure in latest_failures.items():
-        entry = _find_crowded_out_pod(cluster, workload, pods_of.get(workload, ()), failure)
-        if entry is not None:
-            entries[workload] = entry
-    return _largest_on_each_node(entries)
+        record = _find_crowded_out_pod(cluster, workload, pods_of.get(workload, ()), failure)
+        if record is not None:
+            records[workload] = record
+    return _largest_on_each_node(records)
 
 
 def failures_by_workload(cluster: ClusterState) -> dict[str, list[KubeletEviction]]:
@@ -65,8 +67,8 @@ def failures_by_workload(cluster: ClusterState) -> dict[str, list[KubeletEvictio
 
 def replaces_failed_pod(pod: Pod, failure: KubeletEviction) -> bool:
     """Return whether the pod is the failed one, restarted in place, or was created after the failure."""
-    is_restarted = failure.message == OOM_KILLED and pod.key == failure.pod
-    return is_restarted or (pod.meta.created_at or failure.at) >= failure.at - CLOCK_SKEW
+    is_failed_pod = was_oom_killed(failure) and pod.key == failure.pod
+    return is_failed_pod or (pod.meta.created_at or failure.at) >= failure.at - CLOCK_SKEW
 
 
 def why_not_movable(cluster: ClusterState, pod: Pod) -> str:
@@ -79,23 +81,38 @@ def why_not_movable(cluster: ClusterState, pod: Pod) -> str:
     data_location = data_location_of(cluster, pod)
     if data_location is DataLocation.NODE_DISK or local_volumes_of(cluster, pod):
         return "its data is on its node's disk"
-    # Joinery has to evict a pod that is killed in place. Any other is evicted by its kubelet, whatever protects it.
-    was_killed_in_place = pod.meta.uid in snapshot.in_process_state.kubelet_evictions
-    return _why_not_evictable(cluster, pod, data_location) if was_killed_in_place else ""
+    if _was_killed_in_place(cluster, pod):
+        return _why_not_evictable(cluster, pod, data_location)  # it moves only if Joinery evicts it
+    return ""  # its kubelet will evict it, whatever protects it
 
 
-def _repeatedly_hit_workloads(cluster: ClusterState) -> dict[str, KubeletEviction]:
-    """Return the latest failure of each workload that ran out of memory twice: recently, or it is still crowded out."""
+def _was_killed_in_place(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether this running pod has had a failure. That was a kill, since an evicted pod never runs again."""
+    failures_by_pod_uid = cluster.snapshot.in_process_state.kubelet_evictions
+    return pod.meta.uid in failures_by_pod_uid
+
+
+def _why_not_evictable(cluster: ClusterState, pod: Pod, data_location: DataLocation) -> str:
+    if data_location.is_lost_on_eviction:
+        return "eviction may destroy its data"
+    node = cluster.once(nodes_by_name).get(pod.node_name)
+    if node is not None and find_protecting_annotation(node.meta, {names.DO_NOT_DISRUPT: "true"}):
+        return f"its node is annotated {names.DO_NOT_DISRUPT}"
+    if not may_be_evicted(cluster, pod):
+        return "an annotation or a PodDisruptionBudget protects it"
+    return ""
+
+
+def _repeatedly_failing_workloads(cluster: ClusterState) -> dict[str, KubeletEviction]:
+    """Return the latest failure of each workload that has failed more than once, and has not recovered since."""
     snapshot = cluster.snapshot
     latest_failures: dict[str, KubeletEviction] = {}
     for workload, failures in cluster.once(failures_by_workload).items():
         latest = failures[-1]
         is_repeated = len(failures) > 1 or latest.is_repeated
-        is_current = (
-            workload in snapshot.in_process_state.out_of_memory_pods
-            or snapshot.now - latest.at < _FAILURE_IS_RECENT_FOR
-        )
-        if is_repeated and is_current:
+        is_recent = snapshot.now - latest.at < _FAILURE_IS_RECENT_FOR
+        was_crowded_out = workload in snapshot.in_process_state.out_of_memory_pods
+        if is_repeated and (is_recent or was_crowded_out):
             latest_failures[workload] = latest
     return latest_failures
 
@@ -120,12 +137,12 @@ def _find_crowded_out_pod(
     return OutOfMemoryPod(now, max(movable_pods, key=lambda pod: (pod.key == failure.pod, pod.key)))
 
 
-def _largest_on_each_node(entries: dict[str, OutOfMemoryPod]) -> dict[str, OutOfMemoryPod]:
+def _largest_on_each_node(records: dict[str, OutOfMemoryPod]) -> dict[str, OutOfMemoryPod]:
     """Keep only the largest pod of each node. Once that has moved, the others may have enough memory there."""
-    pods = {workload: entry.pod for workload, entry in entries.items()}
+    pods = {workload: record.pod for workload, record in records.items()}
     smallest_first = sorted(pods, key=lambda workload: (pods[workload].requests.memory_bytes, workload))
     largest_by_node = {pods[workload].node_name: workload for workload in smallest_first}  # the last one wins
-    return {workload: entries[workload] for workload in largest_by_node.values()}
+    return {workload: records[workload] for workload in largest_by_node.values()}
 
 
 def _is_on_full_node(cluster: ClusterState, pod: Pod, failure: KubeletEviction) -> bool:
@@ -133,23 +150,21 @@ def _is_on_full_node(cluster: ClusterState, pod: Pod, failure: KubeletEviction) 
     node = cluster.once(nodes_by_name).get(pod.node_name)
     if node is None:
         return False
-    if node.name != failure.node:
-        # Another node is full only if it is so both by its pods' planned memory and by their measured usage.
-        return free_capacity_of(cluster, node).memory_bytes < 0 and free_bytes(cluster, node) < 0
+    return _is_still_full(cluster, node) if node.name == failure.node else _is_clearly_full(cluster, node)
 
-    # The node of the failure gets a stricter test, which leaves memory for the page cache and the system.
+
+def _is_clearly_full(cluster: ClusterState, node: Node) -> bool:
+    """Return whether ``Pod.requests`` exceed the allocatable memory, and real usage leaves none free either."""
+    return free_capacity_of(cluster, node).memory_bytes < 0 and free_bytes(cluster, node) < 0
+
+
+def _is_still_full(cluster: ClusterState, node: Node) -> bool:
+    """Return whether the node of a failure is full. That takes less evidence than ``_is_clearly_full``.
+
+    Each pod counts with the larger of ``Pod.requests`` and its usage. The limit is the usable memory, which unlike the
+    allocatable memory always leaves some for the system.
+    """
     used_bytes = cluster.snapshot.used_memory
     running_pods = (other for other in cluster.pods_by_node[node.name] if not other.is_finished)
     needed_bytes = sum(max(other.requests.memory_bytes, used_bytes.get(other.key, 0)) for other in running_pods)
     return needed_bytes > usable_memory_bytes(node)
-
-
-def _why_not_evictable(cluster: ClusterState, pod: Pod, data_location: DataLocation) -> str:
-    if data_location.is_lost_on_eviction:
-        return "eviction may destroy its data"
-    node = cluster.once(nodes_by_name).get(pod.node_name)
-    if node is not None and find_protecting_annotation(node.meta, {names.DO_NOT_DISRUPT: "true"}):
-        return f"its node is annotated {names.DO_NOT_DISRUPT}"
-    if not may_be_evicted(cluster, pod):
-        return "an annotation or a PodDisruptionBudget protects it"
-    return ""
