@@ -1,12 +1,13 @@
 """Tells the scheduler and consolidation about crowded-out pods, which keep running out of their node's memory.
 
-Such a pod is planned like one that has to move. A "failure" is an eviction by the kubelet or a kill by the kernel, for
-lack of memory. Its record is a ``KubeletEviction``.
+A "failure" is an eviction by the kubelet or a kill by the kernel, for lack of memory (a ``KubeletEviction``). A pod is
+crowded out if its workload has failed at least twice, and its node's pods together need more memory than the node has
+(``detection``). It is planned like a pod that has to move.
 """
 
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,7 +19,7 @@ from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.backoffs import Backoffs, by_stored_key
 from agent.core.state.cluster import ClusterState
 from agent.core.state.failing_pods import MAX_TIME_BETWEEN_CRASHES
-from agent.core.state.kubelet_evictions import OOM_KILLED
+from agent.core.state.kubelet_evictions import was_oom_killed
 from agent.model import names
 from agent.model.inputs.memory_usage import KubeletEviction
 from agent.model.inputs.stored_state import Backoff
@@ -29,9 +30,16 @@ from agent.model.scheduling_constraints import Requirement
 NEXT_SIZE_FACTOR: Final = 3
 """An instance family's next size has less than this many times the memory."""
 EVICTION_DUE_FOR: Final = MAX_TIME_BETWEEN_CRASHES
-"""For how long after a kill Joinery may evict the pod. After that, the pod counts as recovered."""
-_SHUTDOWN_ALLOWANCE: Final = MAX_TIME_BETWEEN_CRASHES
-"""How long an evicted pod is given to stop."""
+"""For how long after a kill Joinery may evict the pod. A pod that is not killed again by then counts as recovered."""
+_SHUTDOWN_ALLOWANCE: Final = timedelta(minutes=7)
+"""How long an evicted pod is assumed to need, at most, to stop."""
+
+
+class _CrowdedOut(NamedTuple):
+    workload: str
+    pod: Pod
+    failures: list[KubeletEviction]
+    """The workload's failures, oldest first. There is at least one."""
 
 
 def crowded_out_pods_to_plan(cluster: ClusterState) -> list[Pod]:
@@ -40,16 +48,20 @@ def crowded_out_pods_to_plan(cluster: ClusterState) -> list[Pod]:
 
 
 def crowded_nodes(cluster: ClusterState) -> frozenset[str]:
-    """Return the nodes of the crowded-out pods. Plans put no pod there, since these pods may remain for a day."""
-    return frozenset(pod.node_name or "" for _, pod in cluster.once(find_crowded_out_pods).values())
+    """Return the nodes of the crowded-out pods, on which plans put no other pod.
+
+    The memory may not become free soon: a pod can stay crowded out for as long as failures are remembered, about a day.
+    """
+    return frozenset(crowded.pod.node_name or "" for crowded in _crowded_out(cluster))
 
 
 def consolidation_backoffs(cluster: ClusterState) -> Backoffs:
     """Return the back-offs that keep consolidation from moving a replacement pod before its usage is measured."""
     move_again_after = timedelta(seconds=cluster.snapshot.settings.move_again_after_seconds)
     backoffs: dict[str, Backoff] = {}
-    for workload, (_, pod) in cluster.once(find_crowded_out_pods).items():
-        failed_at = cluster.once(failures_by_workload)[workload][-1].at
+    for workload, pod, failures in _crowded_out(cluster):
+        failed_at = failures[-1].at
+        # At the latest: the pod is evicted, then it stops, and then its replacement runs for ``move_again_after``.
         until = failed_at + EVICTION_DUE_FOR + _SHUTDOWN_ALLOWANCE + move_again_after
         if until > cluster.snapshot.now:
             reason = Reason(BackoffKind.OUT_OF_MEMORY.code, f"{workload} has just run out of memory")
@@ -57,18 +69,25 @@ def consolidation_backoffs(cluster: ClusterState) -> Backoffs:
     return by_stored_key(BackoffKind.OUT_OF_MEMORY, backoffs)
 
 
+def _crowded_out(cluster: ClusterState) -> list[_CrowdedOut]:
+    return [
+        _CrowdedOut(workload, record.pod, cluster.once(failures_by_workload)[workload])
+        for workload, record in cluster.once(find_crowded_out_pods).items()
+    ]
+
+
 def _pods_to_plan(cluster: ClusterState) -> list[Pod]:
-    crowded_out = cluster.once(find_crowded_out_pods)
+    crowded_out = _crowded_out(cluster)
     if not crowded_out:
         return []
     unbound_keys = {pod.key for pod in cluster.unbound_pods}
     owners_with_pending_pod = {pod.owner_uid for pod in cluster.unbound_pods if is_pending(pod)}
 
     pods = []
-    for workload, (_, pod) in crowded_out.items():
+    for _workload, pod, failures in crowded_out:
         # A pending replacement is planned anyway, and must not get capacity twice.
         if pod.owner_uid not in owners_with_pending_pod and pod.key not in unbound_keys:
-            pods.append(_with_preference_for_larger_node(pod, cluster.once(failures_by_workload)[workload]))
+            pods.append(_with_preference_for_larger_node(pod, failures))
     return pods
 
 
@@ -80,8 +99,11 @@ def _with_preference_for_larger_node(pod: Pod, failures: Sequence[KubeletEvictio
     requests unused.
     """
     first_failure, *later_failures = failures
-    sizes_mib = (_size_shown_too_small(failure, first_failure) for failure in later_failures)
-    too_small_mib = [size for size in sizes_mib if size is not None]
+    too_small_mib = [
+        node_mib
+        for failure in later_failures
+        if (node_mib := failure.node_memory_mib) is not None and _rules_out_size(failure, node_mib, first_failure)
+    ]
     if not too_small_mib:
         return pod
 
@@ -96,15 +118,12 @@ def _with_preference_for_larger_node(pod: Pod, failures: Sequence[KubeletEvictio
     return replace(pod, extra_node_terms=(next_size, any_size))
 
 
-def _size_shown_too_small(failure: KubeletEviction, first_failure: KubeletEviction) -> int | None:
-    """Return the MiB of the failure's node, or None if that is not known or the failure does not rule out this size."""
-    node_mib = failure.node_memory_mib
-    if node_mib is None:
-        return None
+def _rules_out_size(failure: KubeletEviction, node_mib: int, first_failure: KubeletEviction) -> bool:
+    """Return whether the failure, on a node with ``node_mib`` of memory, shows that this size is too small."""
     if failure.node_joined_at is not None and failure.node_joined_at > first_failure.at:
-        return node_mib  # a new node of this size has been tried since the first failure, and did not help
-    if failure.message == OOM_KILLED:
-        return None  # the recorded usage of a killed container is only an upper bound
+        return True  # a new node of this size has been tried since the first failure, and did not help
+    if was_oom_killed(failure):
+        return False  # the recorded usage of a killed container is only an upper bound
     # For a small pod, the next size would cost far more than it needs.
     unrequested_mib = (failure.used_bytes - failure.requested_bytes) / MIB
-    return node_mib if unrequested_mib >= SMALL_POD_FRACTION * node_mib else None
+    return unrequested_mib >= SMALL_POD_FRACTION * node_mib
