@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from agent.core.draining import delay_warnings
 from agent.core.draining.deleted_pools.waiting_pods import (
-    eviction_blockers,
+    deleted_pool_blockers,
     is_bare_pod,
     must_keep_running,
     waits_for_capacity,
@@ -41,7 +41,7 @@ def deleted_pool_warnings(cluster: ClusterState, drains: Iterable[Drain]) -> Ite
     stuck_by_pool: dict[str, list[_StuckNode]] = defaultdict(list)
     for drain in drains:
         claim = drain.disruption.claim
-        causes = [blocker.message for blocker in eviction_blockers(cluster, drain)]
+        causes = [blocker.message for blocker in deleted_pool_blockers(cluster, drain)]
         if claim is not None and causes and _needs_user_action(cluster, drain):
             stuck_by_pool[claim.pool or ""].append(_StuckNode(drain.node.name, claim, causes))
     for pool, nodes in sorted(stuck_by_pool.items()):

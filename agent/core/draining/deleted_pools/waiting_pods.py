@@ -1,4 +1,9 @@
-"""Decides which pods of a deleted NodePool's node wait for another node, and when terminationGracePeriod applies."""
+"""Decides which pods of a deleted NodePool's node wait for another node, and when terminationGracePeriod applies.
+
+The deletion may be a mistake. So a pod is evicted only once the plan has a node where it could start now
+(``ready_targets``), and the grace period applies only once all pods can move. These rules hold while
+``waits_after_pool_deletion`` does: the pool is gone, the node is not under repair, and nobody has forced its removal.
+"""
 
 from datetime import timedelta
 
@@ -14,8 +19,8 @@ from agent.core.state.node_disruptions import NodeDisruption
 from agent.model.kubernetes import Node, Pod
 
 
-def eviction_blockers(cluster: ClusterState, drain: Drain) -> list[DrainBlocker]:
-    """Return the result of ``eviction_blocker`` for each of the node's pods that has to wait."""
+def deleted_pool_blockers(cluster: ClusterState, drain: Drain) -> list[DrainBlocker]:
+    """Return the result of ``eviction_blocker`` for each pod that has to wait. Empty unless the pool is deleted."""
     if not drain.disruption.waits_after_pool_deletion:
         return []
     blockers = (eviction_blocker(cluster, drain, pod) for pod in drain.pods_to_move)
@@ -81,16 +86,8 @@ def with_grace_period(cluster: ClusterState, drain: Drain) -> Drain:
     grace_seconds = disruption.claim.termination_grace_seconds
     if grace_seconds is None or disruption.cordoned_at is None:
         return drain
-    if any(_destination_blocker(cluster, drain, pod) for pod in drain.pods_to_move):
+    if not _can_all_pods_move(cluster, drain):
         return drain
-
-    # The plan finds no node for a pod that may not be evicted, such as one with do-not-disrupt. For such a pod it is
-    # enough that the labels and taints of some other pool allow it.
-    sample_nodes = cluster.once(_one_node_of_each_pool)
-    for pod in (*drain.pods_to_move, *drain.finishing_pods):
-        is_unplanned = is_active(pod) and pod.key not in drain.placements.ready_targets
-        if is_unplanned and not any(node_allows_pod(cluster, pod, node) for node in sample_nodes):
-            return drain
 
     deadline = disruption.cordoned_at + timedelta(seconds=grace_seconds)
     if disruption.deadline is not None:
@@ -98,8 +95,24 @@ def with_grace_period(cluster: ClusterState, drain: Drain) -> Drain:
     return replace(drain, disruption=replace(disruption, deadline=deadline))
 
 
+def _can_all_pods_move(cluster: ClusterState, drain: Drain) -> bool:
+    # Unlike ``eviction_blocker``, this also counts a pod that is about to be evicted and left Pending.
+    if any(_destination_blocker(cluster, drain, pod) for pod in drain.pods_to_move):
+        return False
+
+    # Some pods have neither a blocker nor a target: protected, expendable and released pods, and those that are left to
+    # finish their work here. For each of them, it is enough that the labels and taints of another pool allow it.
+    active_pods = (pod for pod in (*drain.pods_to_move, *drain.finishing_pods) if is_active(pod))
+    without_target = (pod for pod in active_pods if pod.key not in drain.placements.ready_targets)
+    sample_nodes = cluster.once(_one_node_of_each_pool)
+    return all(any(node_allows_pod(cluster, pod, node) for node in sample_nodes) for pod in without_target)
+
+
 def _one_node_of_each_pool(cluster: ClusterState) -> list[Node]:
-    """Return one initialized node, which is not being removed, from each NodePool that has one."""
+    """Return one initialized node, which is not being removed, from each NodePool.
+
+    That leaves out a pool without nodes, and a deleted pool, whose NodeClaims are deleted with it.
+    """
     node_by_pool = {}
     for claim in cluster.snapshot.claims:
         if claim.is_true("Initialized") and not claim.is_being_removed and (node := cluster.node_of(claim)) is not None:
