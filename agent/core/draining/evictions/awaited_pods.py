@@ -1,7 +1,10 @@
 """Decides which pods must be gone from a node before its instance is terminated.
 
 A *returning* pod is one whose eviction is useless, because its replacement would come back to the node. It stops with
-the instance if its PodDisruptionBudgets (PDBs) allow that. ``disruption`` says why the node is removed, if it is.
+the instance if its PodDisruptionBudgets (PDBs) allow that.
+
+``disruption`` says why the node is removed. It is None if its NodeClaim is not being removed, and then the
+node has no cordon time or deadline, and does not count as dead.
 """
 
 from collections.abc import Collection, Sequence
@@ -31,13 +34,13 @@ from agent.model.kubernetes import Node, Pod, PodDisruptionBudget
 
 
 class _Kind(Enum):
-    DAEMONSET = auto()
-    LAST_LONGHORN_REPLICA = auto()
-    MOUNT = auto()  # a storage driver's mount pod, which may still be writing data
-    PINNED = auto()  # its template names the node, so it can run nowhere else
-    RETURNING = auto()
-    RETURNING_PAST_DEADLINE = auto()
-    ORDINARY = auto()
+    DAEMONSET = auto()  # a DaemonSet's pod that does not tolerate the drain's taint
+    LAST_LONGHORN_REPLICA = auto()  # serves the only copy of a Longhorn volume
+    MOUNT = auto()  # a storage driver's mount pod
+    PINNED = auto()  # arrived despite the cordon, so its template names the node
+    RETURNING = auto()  # returning, and of none of the kinds above
+    RETURNING_PAST_DEADLINE = auto()  # returning or pinned, on a node whose time is up
+    ORDINARY = auto()  # any other pod, which is evicted as usual
 
 
 def must_stop_before_termination(pod: Pod, now: datetime) -> bool:
@@ -82,11 +85,13 @@ def pods_to_wait_for(
     ``finishing_pods``, such as those of Jobs, are waited for even if they could stop with the instance.
     """
     pods = [pod for pod in pods_to_drain(cluster, node.name) if must_stop_before_termination(pod, cluster.snapshot.now)]
+    # Whatever their kind, these have no replacement elsewhere, so they count together against a PDB.
     returning_pods = [pod for pod in pods if _would_return(disruption, pod)]
     return [pod for pod in pods if pod in finishing_pods or _is_awaited(cluster, disruption, pod, returning_pods)]
 
 
 def _would_return(disruption: NodeDisruption | None, pod: Pod) -> bool:
+    """Return whether an operator runs the pod for this node, or the pod has already come back during the drain."""
     if not is_active(pod) or pod.is_daemonset_pod:
         return False
     return pod.belongs_to_node or arrived_during_drain(disruption, pod)
@@ -96,17 +101,22 @@ def _is_awaited(
     cluster: ClusterState, disruption: NodeDisruption | None, pod: Pod, returning_pods: Sequence[Pod]
 ) -> bool:
     """Return whether the drain waits for the pod. If not, the pod is not evicted, and stops with its instance."""
+    is_fixed_worker = disruption is not None and disruption.claim is None
+    is_node_dead = disruption is not None and disruption.skips_graceful_drain
     match _kind_of(cluster, disruption, pod):
-        case _Kind.ORDINARY | _Kind.LAST_LONGHORN_REPLICA:
+        case _Kind.ORDINARY:
             return True
+        case _Kind.LAST_LONGHORN_REPLICA:
+            return True  # the volume's data would be lost with the instance
         case _Kind.DAEMONSET:
-            if disruption is not None and disruption.claim is None:
+            if is_fixed_worker:
                 return False  # Joinery did not launch the node and will not terminate it, so it needs its DaemonSets
             # Do not wait for a PDB: it may block forever, as Kubernetes cannot compute a share of a DaemonSet's size.
             return pod.meta.deleted_at is not None or not pdbs_blocking_eviction(cluster, pod)
-        case _Kind.MOUNT | _Kind.PINNED:
-            is_node_dead = disruption is not None and disruption.skips_graceful_drain
-            return not is_node_dead
+        case _Kind.MOUNT:
+            return not is_node_dead  # it may still be writing data
+        case _Kind.PINNED:
+            return not is_node_dead  # unlike other returning pods, it could not start elsewhere once the node is gone
         case _Kind.RETURNING:
             return not _pdbs_allow_stopping_all(cluster, pod, returning_pods)
         case _Kind.RETURNING_PAST_DEADLINE:
@@ -114,20 +124,22 @@ def _is_awaited(
 
 
 def _kind_of(cluster: ClusterState, disruption: NodeDisruption | None, pod: Pod) -> _Kind:
-    """Return the first kind that fits the pod."""
+    """Return the first kind that fits. Those that guard data come first, so that the deadline does not affect them."""
     if pod.is_daemonset_pod:
         return _Kind.DAEMONSET
     if longhorn_replicas.serves_last_replica(cluster, pod):
-        return _Kind.LAST_LONGHORN_REPLICA
+        return _Kind.LAST_LONGHORN_REPLICA  # before MOUNT, which is not awaited on a dead node
     if pod.serves_mounts:
         return _Kind.MOUNT
     would_return = _would_return(disruption, pod)
-    # A pod that an operator runs for the node may guard data with its PDB, which therefore always applies.
-    if disruption is not None and not pod.belongs_to_node:
-        if would_return and disruption.deadline is not None and cluster.snapshot.now >= disruption.deadline:
-            return _Kind.RETURNING_PAST_DEADLINE
-        if arrived_despite_cordon(disruption, pod):
-            return _Kind.PINNED
+    if pod.belongs_to_node:
+        # An operator runs it for this node, and may guard data with its PDB, which therefore always applies.
+        return _Kind.RETURNING if would_return else _Kind.ORDINARY
+    deadline = disruption.deadline if disruption is not None else None
+    if would_return and deadline is not None and cluster.snapshot.now >= deadline:
+        return _Kind.RETURNING_PAST_DEADLINE  # before PINNED, which would keep the node forever
+    if arrived_despite_cordon(disruption, pod):
+        return _Kind.PINNED
     return _Kind.RETURNING if would_return else _Kind.ORDINARY
 
 
