@@ -64,8 +64,8 @@ class Drain(msgspec.Struct, frozen=True, dict=True):
 
 
 def wait_timeout(cluster: ClusterState) -> timedelta:
-    """Return how long a drain waits, as for a replacement pod, before it warns: the setting handOverSeconds."""
-    # Zero turns off the waits for replacement pods. Other waits still need a limit.
+    """Return how long a drain may wait before it warns. That is the setting handOverSeconds."""
+    # With zero, no drain waits for replacement pods (``is_serving_replica``). Other waits still need a limit.
     return timedelta(seconds=cluster.snapshot.settings.hand_over_seconds or _DEFAULT_TIMEOUT_SECONDS)
 
 

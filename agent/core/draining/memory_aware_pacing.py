@@ -43,7 +43,7 @@ class MemoryPacer:
     """
 
     def __init__(self, cluster: ClusterState, planned: tuple[Placement, ...], placements: PodPlacements) -> None:
-        """``planned`` is the scheduler's result, and ``placements`` the same result sorted into cases."""
+        """``planned`` is the scheduler's raw result. ``placements.ready_targets`` has its nodes that are usable now."""
         self._cluster = cluster
         self._placements = placements
 

@@ -42,7 +42,7 @@ def non_pdb_fixes(cluster: ClusterState, pod: Pod) -> list[SuggestedFix]:
     Allowing downtime in its NodePool comes last.
     """
     obstacles = list(hand_over_obstacles.consolidation_obstacles(cluster, pod))
-    if PDB_CAUSES.issuperset(obstacles):
+    if not obstacles or PDB_CAUSES.issuperset(obstacles):
         return []
     return [*hand_over_obstacles.fixes_for_obstacles(obstacles), (SuggestedEdit.ALLOW_DOWNTIME,)]
 

@@ -122,7 +122,7 @@ def _change_when_excluded(member: _Member, groups: Mapping[str, TargetGroup]) ->
 
 
 def _change_when_reclaimed(cluster: ClusterState, member: _Member, groups: Mapping[str, TargetGroup]) -> _Change:
-    """EC2 takes the instance within minutes, and deregistration takes as long. So no group waits for another."""
+    """EC2 takes the instance within minutes, and deregistration takes as long. So leave all groups at once."""
     known_arns = [arn for arn in member.recorded_arns if arn in groups]
     return _Change(_Direction.LEAVE, [arn for arn in known_arns if has_other_target(cluster, member.node, groups[arn])])
 
@@ -131,7 +131,7 @@ def _change_in_service(cluster: ClusterState, member: _Member, groups: Mapping[s
     """Leave an old group only once the instance is in all desired ones, so that a mistyped ARN empties nothing."""
     missing_arns = [arn for arn in member.desired_arns if _lacks_group(member, arn, groups)]
     if missing_arns:
-        # An unknown registration is tried too, since a new node takes over only once all existing groups are recorded.
+        # Skip only groups known to be deleted. A new node replaces an old one only once all others are recorded.
         deleted_arns = {arn for arn, group in groups.items() if group.is_gone}
         return _Change(_Direction.JOIN, [arn for arn in missing_arns if arn not in deleted_arns])
     if member.claim.node_class not in cluster.node_classes_by_name:

@@ -6,6 +6,7 @@ time, no other node of the pool could be disrupted. Repairs of broken nodes have
 * A *retained* node keeps running although its NodeClaim is deleted, because it has data or its NodePool is back. It is
   not drained. If its Node is deleted too, it is *partly retained*: only the pods without data there are evicted.
 * A pod is *protected* if an annotation forbids its eviction, or a PodDisruptionBudget that will not recover by itself.
+  Here, so is a Service's only pod that the drain will not take down (``only_replica_blocker``).
 * *Late requests* are those that load balancers still send to a node that is being taken out of them.
 """
 

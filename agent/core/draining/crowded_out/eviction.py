@@ -1,7 +1,8 @@
 """Evicts a crowded-out pod that the kernel keeps killing in place, once the node that is planned for it is ready.
 
 A crowded-out pod keeps running out of its node's memory. The taints that keep pods off full nodes
-(``full_node_taints``) must be up to date first, or the replacement pod may land on a full node again.
+(``full_node_taints``) must be up to date first, or the replacement pod may land on a full node again. That goes for
+the pod's node and its target, and for every fixed worker (a node that Joinery did not launch), since any may get it.
 """
 
 from agent.core.draining.crowded_out.planning import EVICTION_DUE_FOR, crowded_out_pods_to_plan
