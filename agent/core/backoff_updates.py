@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.draining.workloads.data_left_behind import backoffs_with_departures
+from agent.core.draining.workloads.data_left_behind import backoffs_with_data_left_behind
 from agent.core.draining.workloads.lost_data import backoffs_with_losses
 from agent.core.draining.workloads.read_directories import backoffs_with_directory_records
 from agent.core.lifecycle.failed_joins import with_failed_joins
@@ -25,7 +25,7 @@ _UPDATES: Final = (
     with_early_ends,
     with_unexpected_daemonsets,
     backoffs_with_losses,
-    backoffs_with_departures,
+    backoffs_with_data_left_behind,
     backoffs_with_directory_records,
 )
 """Each updates its own kind of back-off. They can run twice in a cycle, so none may count the same failure again."""

@@ -82,7 +82,7 @@ class BackoffKind(Enum):
     LOST_DATA = "lost/", "DataLost", timedelta(days=1), timedelta(days=1)
     """Data was lost with its instance. Subject: ``node``, or ``node/pods`` for data inside pods."""
 
-    LEFT_FOLDER = "folder/", "DataLeftBehind", timedelta(days=365), timedelta(days=365)
+    DATA_LEFT_BEHIND = "folder/", "DataLeftBehind", timedelta(days=365), timedelta(days=365)
     """A pod started away from its hostPath data. Subject: ``node/namespace/workload``."""
 
     MISSING_DIRECTORY = "directory/", "DirectoryMissing", timedelta(days=365), timedelta(days=365)

@@ -1,15 +1,19 @@
 """Warns of pods that have left their hostPath data behind on a fixed worker, a node that Joinery did not launch.
 
 On another node the directory is empty, and the cluster shows no trace of that: a database simply serves again, without
-its rows. So the move is recorded when it is seen. Records are stored as back-offs, because those survive a restart of
-the daemon. They delay nothing, and `joinery resume` keeps them.
+its rows. So Joinery watches the *writers* of such data:
 
-The node on which a pod last ran is known only in the daemon's memory, so a move while it is down is not reported.
+1. Each cycle ends with ``last_nodes_of_writers``. It is kept only in memory, so a restart can hide a change of node.
+2. The next cycle begins with ``backoffs_with_data_left_behind``, which records each writer that now runs elsewhere.
+3. The warnings and messages are made from those records.
+
+Records are stored as back-offs, because those survive a restart of the daemon. They delay nothing. Neither this module
+nor `joinery resume` removes one: ``state.backoffs`` forgets it after a year.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator
-from typing import Final, NamedTuple, Self
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 from agent.core.draining.workloads.disposable_pods import mark_disposable_commands
 from agent.core.draining.workloads.workload_replicas import replicas_of
@@ -19,9 +23,9 @@ from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
-from agent.core.state.data_records import pvc_record
 from agent.core.state.disposable_annotations import is_annotated_disposable
 from agent.core.state.host_path_directories import has_host_path_data
+from agent.core.state.local_volumes import LocalVolume
 from agent.core.state.pod_owners import top_owner
 from agent.model import names
 from agent.model.commands import mark_node_disposable
@@ -34,36 +38,30 @@ from agent.model.reasons import Reason
 type Writer = str
 """``namespace/name`` of a single replica or a StatefulSet member that has hostPath data."""
 
-_RECORD_KIND: Final = BackoffKind.LEFT_FOLDER
+_RECORD_KIND: Final = BackoffKind.DATA_LEFT_BEHIND
 
 
-class _Departure(NamedTuple):
-    """A writer, and the node on which it has left its data."""
-
-    old_node: NodeName
-    writer: Writer
-
-    @property
-    def subject(self) -> str:
-        """The key of its record within ``_RECORD_KIND``."""
-        return f"{self.old_node}/{self.writer}"
-
-    @classmethod
-    def parse(cls, subject: str) -> Self:
-        old_node, _, writer = subject.partition("/")
-        return cls(NodeName(old_node), writer)
+def nodes_with_data_left_behind(stored: StoredState) -> dict[Writer, NodeName]:
+    """Return the records: for each writer that has left its data behind, the node with that data."""
+    keys = (key.partition("/") for key in backoffs.of_kind(stored.backoffs, _RECORD_KIND))
+    return {writer: NodeName(old_node) for old_node, _, writer in keys}
 
 
-def backoffs_with_departures(cluster: ClusterState, current: Backoffs) -> Backoffs:
+def _with_record(cluster: ClusterState, current: Backoffs, writer: Writer, old_node: str) -> Backoffs:
+    """Return the back-offs with a record, under ``node/namespace/name``, unless they have that one already."""
+    key = _RECORD_KIND.key(f"{old_node}/{writer}")
+    record = backoffs.record_event(cluster, _RECORD_KIND, f"{writer} has left its directory on node {old_node}")
+    return current if key in current else current | {key: record}
+
+
+def backoffs_with_data_left_behind(cluster: ClusterState, current: Backoffs) -> Backoffs:
     """Return the back-offs with a record added for each writer that has left its node since the last cycle."""
     updated = dict(current)
     already_recorded = nodes_with_data_left_behind(cluster.snapshot.configmap.stored)
     for writer, old_node in cluster.snapshot.in_process_state.host_path_nodes.items():
-        # The first record stands. Otherwise a writer that returns to its data would count as leaving data behind again.
+        # A writer gets only one record. Otherwise its return to its data would count as leaving data behind again.
         if writer not in already_recorded and _pod_away_from(cluster, writer, old_node) is not None:
-            key = _RECORD_KIND.key(_Departure(NodeName(old_node), writer).subject)
-            message = f"{writer} has left its directory on node {old_node}"
-            updated.setdefault(key, backoffs.record_event(cluster, _RECORD_KIND, message))
+            updated = _with_record(cluster, updated, writer, old_node)
     return updated
 
 
@@ -79,15 +77,9 @@ def last_nodes_of_writers(cluster: ClusterState) -> dict[Writer, str]:
     return {writer: node for writer, node in node_by_writer.items() if node in cluster.once(_non_disposable_workers)}
 
 
-def nodes_with_data_left_behind(stored: StoredState) -> dict[Writer, NodeName]:
-    """Return, for each writer that is recorded to have left its data behind, the node with that data."""
-    departures = map(_Departure.parse, backoffs.of_kind(stored.backoffs, _RECORD_KIND))
-    return {departure.writer: departure.old_node for departure in departures}
-
-
 def describe_data_left_behind(cluster: ClusterState, node: Node) -> str:
     """Return a message with advice if a writer has left its data behind on this fixed worker, else ""."""
-    writer = cluster.once(_moved_writer_by_old_node).get(node.name)
+    writer = cluster.once(_one_writer_by_old_node).get(node.name)
     if writer is None or node.name not in cluster.once(_non_disposable_workers):
         return ""
     command = mark_node_disposable(node.name)
@@ -97,7 +89,8 @@ def describe_data_left_behind(cluster: ClusterState, node: Node) -> str:
     )
 
 
-def _moved_writer_by_old_node(cluster: ClusterState) -> dict[NodeName, Writer]:
+def _one_writer_by_old_node(cluster: ClusterState) -> dict[NodeName, Writer]:
+    """Return the writer to name for each node with data left behind. Of several, it is the one stored last."""
     node_by_writer = nodes_with_data_left_behind(cluster.snapshot.configmap.stored)
     return {node_name: writer for writer, node_name in node_by_writer.items()}
 
@@ -129,6 +122,7 @@ def _pod_away_from(cluster: ClusterState, writer: Writer, old_node: str) -> Pod 
     if cluster.disposable.marks_pod_or_workload(pod):
         return None  # the user has annotated the workload to say that its data may be lost
     # A pod that selects its node by hostname, in every term of its node affinity, is meant to be there.
+    # A pod without rules has one alternative, for any node. One whose rules match no node has none: no warning.
     is_pinned = all(alternative.get(names.HOSTNAME).only_value for alternative in node_affinity(pod))
     return None if is_pinned else pod
 
@@ -136,29 +130,23 @@ def _pod_away_from(cluster: ClusterState, writer: Writer, old_node: str) -> Pod 
 def _pods_by_writer(cluster: ClusterState) -> dict[Writer, list[Pod]]:
     """Return the running pods of each writer."""
     pods_by_writer: dict[Writer, list[Pod]] = defaultdict(list)
-    for node_name in cluster.local_volumes:  # the nodes with data on their disks
+    for node_name, node_data in cluster.local_volumes.items():
         for pod in cluster.pods_by_node.get(node_name, ()):
-            if pod.phase == "Running" and is_active(pod) and _is_writer(cluster, pod, node_name):
+            if pod.phase == "Running" and is_active(pod) and _is_writer(cluster, pod, node_data):
                 # Each member of a StatefulSet has data of its own, and keeps its name when it is recreated.
                 name = pod.meta.name if pod.owner_kind == "StatefulSet" else top_owner(cluster.snapshot, pod).name
                 pods_by_writer[f"{pod.meta.namespace}/{name}"].append(pod)
     return dict(pods_by_writer)
 
 
-def _is_writer(cluster: ClusterState, pod: Pod, node_name: NodeName) -> bool:
+def _is_writer(cluster: ClusterState, pod: Pod, node_data: Iterable[LocalVolume]) -> bool:
     """Return whether the pod is a long-running single replica or StatefulSet member with hostPath data."""
     if pod.restart_policy != "Always":
         return False
-    if not (has_host_path_data(pod, cluster.disposable) or _uses_host_path_volume(cluster, pod, node_name)):
+    uses_host_path_pv = pod.claims and any(data.is_unpinned_host_path_pv_of(pod) for data in node_data)
+    if not (uses_host_path_pv or has_host_path_data(pod, cluster.disposable)):
         return False
     return pod.owner_kind == "StatefulSet" or replicas_of(cluster, pod.owner_uid).size <= 1
-
-
-def _uses_host_path_volume(cluster: ClusterState, pod: Pod, node_name: NodeName) -> bool:
-    """Return whether the pod uses a hostPath PersistentVolume without node affinity."""
-    # ``state.local_data`` gives a record of the kind PVC to no other volume.
-    records = {pvc_record(f"{pod.meta.namespace}/{pvc_name}") for pvc_name in pod.claims}
-    return any(data.record in records for data in cluster.local_volumes[node_name])
 
 
 def _non_disposable_workers(cluster: ClusterState) -> dict[str, Node]:
