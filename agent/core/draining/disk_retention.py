@@ -8,7 +8,8 @@ An annotation on the NodeClaim lists the volumes that were changed. Only those a
 shows that they hold no data. A volume that EC2 would have kept anyway, such as a pod's, is never touched.
 """
 
-from agent.core.draining.workloads.local_data_tracking import has_data_on_disks
+from agent.core.draining.workloads.accepted_data_loss import is_data_loss_accepted
+from agent.core.draining.workloads.pod_storage import data_on_disks
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import KeepDisks, ReleaseDisks, object_ref
@@ -24,7 +25,7 @@ def disk_retention_action(cluster: ClusterState, claim: NodeClaim) -> KeepDisks 
         return None
     retained_volume_ids = tuple(claim.meta.annotations.get(names.RETAINED_VOLUMES, "").split())
 
-    if not has_data_on_disks(cluster, claim, node):
+    if not data_on_disks(cluster, node.name) or is_data_loss_accepted(cluster, claim, node):
         if not retained_volume_ids:
             return None
         reason = Reason("DisksReleased", f"the disks of node {node.name} no longer hold data")
