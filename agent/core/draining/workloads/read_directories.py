@@ -12,8 +12,8 @@ the workload lacks the directory. Records are stored as back-offs, because those
 delay nothing, and expire after a year.
 """
 
-from collections.abc import Iterator
-from typing import Final, NamedTuple, Self
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
 
 from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind
@@ -42,36 +42,19 @@ class DirectoryReader(NamedTuple):
         return f"{'/'.join(self.owner)}:{self.directory}"
 
 
-class _Subject(NamedTuple):
-    """The key of a record: a fixed worker that has the directory of a reader."""
-
-    worker_name: str
-    reader_name: str
-    """``str(DirectoryReader)``."""
-
-    def __str__(self) -> str:
-        return f"{self.worker_name}/{self.reader_name}"
-
-    @classmethod
-    def parse(cls, text: str) -> Self:
-        worker_name, _, reader_name = text.partition("/")
-        return cls(worker_name, reader_name)
+class _ReadingPod(NamedTuple):
+    pod: Pod
+    node: Node
+    reader: DirectoryReader
 
 
 def backoffs_with_directory_records(cluster: ClusterState, current: Backoffs) -> Backoffs:
     """Return the back-offs with a record of each fixed worker that has a directory which a pod elsewhere lacks."""
-    misplaced_readers = cluster.once(_misplaced_pod_by_reader)
-    misplaced_reader_names = {str(reader) for reader in misplaced_readers}
-    updated = dict(current)
-    for subject in backoffs.of_kind(current, _RECORD_KIND):
-        if _Subject.parse(subject).reader_name not in misplaced_reader_names:
-            del updated[_RECORD_KIND.key(subject)]
-
+    misplaced_readers = cluster.once(_misplaced_pod_by_reader).keys()
+    updated = _without_records_of_others(current, misplaced_readers)
     for reader in misplaced_readers:
         for worker in cluster.once(workers_of_readers).get(reader, ()):
-            key = _RECORD_KIND.key(str(_Subject(worker.name, str(reader))))
-            message = f"{reader.owner} reads {reader.directory} on node {worker.name}"
-            updated.setdefault(key, backoffs.record_event(cluster, _RECORD_KIND, message))
+            updated = _with_record(cluster, updated, worker, reader)
     return updated
 
 
@@ -81,8 +64,7 @@ def missing_directory_warnings(cluster: ClusterState) -> Iterator[Notice]:
     if not records:
         return
     for reader, pod in cluster.once(_misplaced_pod_by_reader).items():
-        workers = [node for node in cluster.snapshot.nodes if str(_Subject(node.name, str(reader))) in records]
-        if workers:
+        if workers := [node for node in cluster.snapshot.nodes if _record_key(node, reader) in records]:
             yield _missing_directory_warning(cluster, reader, pod, workers)
 
 
@@ -125,8 +107,8 @@ def workers_of_readers(cluster: ClusterState) -> dict[DirectoryReader, list[Node
     """Return, for each reader, the fixed workers on which its pods read the directory. A worker may be listed twice."""
     workers_by_reader: dict[DirectoryReader, list[Node]] = {}
     for pod, node, reader in cluster.once(_reading_pods):
-        reads_on_fixed_worker = needs_directory_of(pod, node, cluster.disposable)
-        if reads_on_fixed_worker:
+        # True if the node is a fixed worker, the pod runs or will run again, and no disposable annotation covers it.
+        if needs_directory_of(pod, node, cluster.disposable):
             workers_by_reader.setdefault(reader, []).append(node)
     return workers_by_reader
 
@@ -142,17 +124,17 @@ def pools_without_directory(cluster: ClusterState, directory: str) -> dict[str, 
     return pools
 
 
-def _reading_pods(cluster: ClusterState) -> list[tuple[Pod, Node, DirectoryReader]]:
+def _reading_pods(cluster: ClusterState) -> list[_ReadingPod]:
     """Return each bound pod that only reads a hostPath directory, with its node and reader, sorted by pod."""
     pods = [pod for pod in cluster.bound_pods if pod.read_only_host_path]
     if not pods:
         return []
     nodes_by_name = {node.name: node for node in cluster.snapshot.nodes}
-    reading_pods: list[tuple[Pod, Node, DirectoryReader]] = []
+    reading_pods: list[_ReadingPod] = []
     for pod in sorted(pods, key=lambda pod: pod.key):
         reader = reader_of(cluster, pod)
         if reader is not None and pod.node_name in nodes_by_name:
-            reading_pods.append((pod, nodes_by_name[pod.node_name], reader))
+            reading_pods.append(_ReadingPod(pod, nodes_by_name[pod.node_name], reader))
     return reading_pods
 
 
@@ -166,3 +148,32 @@ def _misplaced_pod_by_reader(cluster: ClusterState) -> dict[DirectoryReader, Pod
         if lacks_directory and not pod.is_finished:
             misplaced_pods.setdefault(reader, pod)
     return misplaced_pods
+
+
+# Storing records
+
+
+def _record_key(worker: Node, reader: DirectoryReader) -> str:
+    """Return the key of the record that the worker has the directory, such as "w1/shop/Deployment/web:/srv"."""
+    return f"{worker.name}/{reader}"
+
+
+def _without_records_of_others(current: Backoffs, readers: Iterable[DirectoryReader]) -> Backoffs:
+    """Return the back-offs without the records of any reader but these."""
+    reader_names = {str(reader) for reader in readers}
+    remaining = dict(current)
+    for record_key in backoffs.of_kind(current, _RECORD_KIND):
+        _worker_name, _, reader_name = record_key.partition("/")
+        if reader_name not in reader_names:
+            del remaining[_RECORD_KIND.key(record_key)]
+    return remaining
+
+
+def _with_record(cluster: ClusterState, current: Backoffs, worker: Node, reader: DirectoryReader) -> Backoffs:
+    """Return the back-offs with a record that the worker has the reader's directory. An existing one is kept."""
+    backoff_key = _RECORD_KIND.key(_record_key(worker, reader))
+    if backoff_key in current:
+        return current
+    message = f"{reader.owner} reads {reader.directory} on node {worker.name}"
+    record = backoffs.record_event(cluster, _RECORD_KIND, message)
+    return current | {backoff_key: record}
