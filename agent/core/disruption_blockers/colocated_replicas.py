@@ -73,7 +73,7 @@ def colocated_replicas(cluster: ClusterState, owner_uid: str) -> ColocatedReplic
     if pods is None or not all(is_serving(cluster, pod) for pod in pods):
         return None
     workload = replicas_of(cluster, owner_uid)
-    is_stable = len(pods) == workload.size == workload.active_count == workload.ready_count
+    is_stable = len(pods) == workload.expected_count == workload.active_count == workload.ready_count
     node = cluster.once(nodes_by_name).get(pods[0].node_name)
     if not is_stable or node is None:
         return None

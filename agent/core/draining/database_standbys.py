@@ -53,5 +53,5 @@ def _has_unsafe_standby(cluster: ClusterState, primary: Pod, disrupted_nodes: se
     database = replicas_of(cluster, primary.owner_uid)
     # The primary is never counted as safe, because its own node is among the ``disrupted_nodes``.
     safe_count = sum(pod.ready and is_active(pod) and pod.node_name not in disrupted_nodes for pod in database.pods)
-    standby_count = database.size - 1
+    standby_count = database.expected_count - 1
     return safe_count < standby_count

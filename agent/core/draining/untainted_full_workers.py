@@ -154,7 +154,11 @@ def _samples(cluster: ClusterState) -> list[_Sample]:
     ready_pod_by_owner = {pod.owner_uid: pod for pod in cluster.bound_pods if pod.ready}
     pod_by_rules: dict[Hashable, Pod] = {}
     for pod in ready_pod_by_owner.values():
-        if is_serving(cluster, pod) and replicas_of(cluster, pod.owner_uid).size > 1 and avoids_full_nodes(pod):
+        if (
+            is_serving(cluster, pod)
+            and replicas_of(cluster, pod.owner_uid).expected_count > 1
+            and avoids_full_nodes(pod)
+        ):
             # Each replica has volumes of its own, so drop this pod's, and their node affinity (``extra_node_terms``).
             pod_by_rules.setdefault(_scheduling_rules(pod), replace(pod, claims=(), extra_node_terms=()))
     pod_without_rules = Pod(Meta(""))  # stands for ordinary pods, even if none of them runs yet

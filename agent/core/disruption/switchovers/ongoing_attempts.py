@@ -126,7 +126,7 @@ def _standby_evictions(plan: DisruptionPlanBuilder, claim: NodeClaim, node: Node
             continue
         replicas = replicas_of(cluster, pod.owner_uid)
         new_node = PodPlacements.of(cluster, plan.scheduled).ready_targets.get(pod.key)
-        if new_node is not None and new_node.name != node.name and replicas.ready_count >= replicas.size:
+        if new_node is not None and new_node.name != node.name and replicas.ready_count >= replicas.expected_count:
             reason = Reason(
                 "Switchover",
                 f"standby pod {pod.key} is evicted from node {node.name}, so that the database's primary can "

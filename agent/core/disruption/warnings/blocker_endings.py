@@ -79,7 +79,7 @@ def _has_known_end(candidate: Candidate, blocker: DisruptionBlocker) -> bool:
 def _lacks_replicas_indefinitely(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether the pod's workload is short of ready replicas, with no recovery in sight and no other warning."""
     replicas = replicas_of(cluster, pod.owner_uid)
-    can_spare_pod = replicas.shortage_message == ""
+    can_spare_pod = replicas.why_no_pod_to_spare == ""
     if can_spare_pod or _has_unsettled_pod(cluster, replicas.pods):
         return False
     return not any(replica.meta.uid in cluster.once(_pods_with_replacement_warning) for replica in replicas.pods)

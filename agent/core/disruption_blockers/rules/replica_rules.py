@@ -55,7 +55,7 @@ def _advice_for_only_replicas(cluster: ClusterState, candidate: Candidate, block
 def blocked_by_replica_shortage(cluster: ClusterState, candidate: Candidate) -> DisruptionBlocker | None:
     """Block a node with a pod that its workload cannot spare now, so that the drain could not finish."""
     for pod in candidate.pods:
-        shortage = replicas_of(cluster, pod.owner_uid).shortage_message
+        shortage = replicas_of(cluster, pod.owner_uid).why_no_pod_to_spare
         if shortage and is_serving_replica(cluster, pod):
             return DisruptionBlocker(
                 f"Pod {pod.key}", f"pod {pod.key} cannot be evicted now: {shortage}", BlockerKind.REPLICAS
@@ -72,7 +72,7 @@ def blocked_by_unready_replacement(cluster: ClusterState, candidate: Candidate) 
     if unready_pod is None:
         return None
     for pod in candidate.pods:
-        if is_serving_replica(cluster, pod) and replicas_of(cluster, pod.owner_uid).size == 1:
+        if is_serving_replica(cluster, pod) and replicas_of(cluster, pod.owner_uid).expected_count == 1:
             message = (
                 f"pod {pod.key} has no second replica, so it is not moved while new nodes might be broken: the "
                 f"replacement pod {unready_pod.key}, from an earlier move, is not ready"

@@ -52,7 +52,7 @@ def _describe_tie(cluster: ClusterState, pod: Pod) -> str:
 
 def _shares_node_with_all_replicas(cluster: ClusterState, pod: Pod) -> bool:
     replicas = replicas_of(cluster, pod.owner_uid)
-    return replicas.size > 1 and replicas.count_by_node.keys() <= {pod.node_name}
+    return replicas.expected_count > 1 and replicas.count_by_node.keys() <= {pod.node_name}
 
 
 def blocked_by_returning_pods(cluster: ClusterState, *candidates: Candidate) -> DisruptionBlocker | None:

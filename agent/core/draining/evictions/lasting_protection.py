@@ -48,4 +48,4 @@ def _are_all_replicas_ready(cluster: ClusterState, owner_uid: str) -> bool:
         is_recent = ready_since is not None and cluster.snapshot.now - ready_since < PODS_REPORT_WITHIN
         if is_recent or not (pod.ready and is_active(pod)):
             return False
-    return len(workload.pods) >= workload.size
+    return len(workload.pods) >= workload.expected_count

@@ -51,7 +51,7 @@ def eviction_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBloc
 
 def _blocker_before_exclusion(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:
     """Return the blocker of stage 1 or 2, or None if the pod has to move while its node still gets requests."""
-    has_other_replicas = is_serving_replica(cluster, pod) and replicas_of(cluster, pod.owner_uid).size > 1
+    has_other_replicas = is_serving_replica(cluster, pod) and replicas_of(cluster, pod.owner_uid).expected_count > 1
     if not has_other_replicas or not can_wait_for_turn(cluster, drain.disruption):
         return None  # no other replica could serve meanwhile, or the node has no time to wait for one
     if (times_out_at := _other_replicas_timeout(cluster, drain)) is not None:

@@ -37,7 +37,7 @@ def may_stop_serving(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
     if not _is_free_to_move(cluster, drain, pod) or not is_serving_replica(cluster, pod):
         return False
     # All other replicas must serve, and at least one, so that the workload is never left without any.
-    needed_count = max(1, replicas_of(cluster, pod.owner_uid).size - 1)
+    needed_count = max(1, replicas_of(cluster, pod.owner_uid).expected_count - 1)
     return _enough_take_requests(cluster, drain, _replicas_that_keep_serving(cluster, drain, pod), needed_count)
 
 

@@ -20,7 +20,7 @@ from agent.model.names import PodKey
 def fixed_worker_blockers(cluster: ClusterState, candidates: Sequence[EvictionCandidate]) -> dict[PodKey, DrainBlocker]:
     """Return a blocker for each of the candidates that is a fixed worker's single replica, and has to wait."""
     pods_on_fixed_workers = (pod for drain, pod in candidates if drain.disruption.claim is None)
-    single_replicas = [pod for pod in pods_on_fixed_workers if replicas_of(cluster, pod.owner_uid).size == 1]
+    single_replicas = [pod for pod in pods_on_fixed_workers if replicas_of(cluster, pod.owner_uid).expected_count == 1]
     if not single_replicas:
         return {}
     blocker = replacement_pods_blocker(cluster)

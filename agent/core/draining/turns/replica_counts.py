@@ -99,7 +99,7 @@ def count_replicas(
     has_lasting_pending_pod = counts[_State.LEFT_PENDING] > 0 or counts[_State.SPREAD_BLOCKED] > 0
     # A StatefulSet creates no pod after a pending one.
     never_created = replicas.missing_count if has_lasting_pending_pod else 0
-    possible_after_drain = replicas.size - never_created - counts[_State.LEFT_PENDING]
+    possible_after_drain = replicas.expected_count - never_created - counts[_State.LEFT_PENDING]
     stalls_at = last_change(replicas, context.first_drain_began_at) + wait_timeout(cluster)
     return ReplicaCount(
         expected=possible_after_drain - counts[_State.SPREAD_BLOCKED] - counts[_State.TIMED_OUT],

@@ -82,7 +82,9 @@ def _recovering_replica_blocker(
     if (blocker := target_node_blocker(cluster, drain, pod)) is not None:
         return blocker
 
-    can_be_spared = replicas.ready_count >= max(1, replicas.size - 1)  # it has other replicas, and all are ready
+    can_be_spared = replicas.ready_count >= max(
+        1, replicas.expected_count - 1
+    )  # it has other replicas, and all are ready
     may_recover = not pod.is_crashing and cluster.snapshot.now < times_out_at
     if may_recover and not can_be_spared:
         return DrainBlocker(message, next_at=times_out_at)

@@ -146,7 +146,7 @@ def _is_writer(cluster: ClusterState, pod: Pod, node_data: Iterable[LocalVolume]
     uses_host_path_pv = pod.claims and any(data.is_unpinned_host_path_pv_of(pod) for data in node_data)
     if not (uses_host_path_pv or has_host_path_data(pod, cluster.disposable)):
         return False
-    return pod.owner_kind == "StatefulSet" or replicas_of(cluster, pod.owner_uid).size <= 1
+    return pod.owner_kind == "StatefulSet" or replicas_of(cluster, pod.owner_uid).expected_count <= 1
 
 
 def _non_disposable_workers(cluster: ClusterState) -> dict[str, Node]:

@@ -23,10 +23,10 @@ def is_serving_replica(cluster: ClusterState, pod: Pod) -> bool:
 def workload_wants_one_replica(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether the pod's workload wants no other replica.
 
-    Unlike ``WorkloadReplicas.size == 1``, this stays true while a rollout runs a second pod.
+    Unlike ``WorkloadReplicas.expected_count == 1``, this stays true while a rollout runs a second pod.
     """
     owner = topmost_owner(pod, cluster.snapshot.workloads)
-    desired_count = owner.replicas if owner is not None else replicas_of(cluster, pod.owner_uid).size
+    desired_count = owner.replicas if owner is not None else replicas_of(cluster, pod.owner_uid).expected_count
     return desired_count <= 1
 
 
@@ -34,7 +34,7 @@ def may_be_single_database(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether the pod is the only replica of a StatefulSet, or of a workload with a PersistentVolumeClaim."""
     if not (pod.owner_kind == "StatefulSet" or pod.claims):
         return False
-    return is_serving_replica(cluster, pod) and replicas_of(cluster, pod.owner_uid).size == 1
+    return is_serving_replica(cluster, pod) and replicas_of(cluster, pod.owner_uid).expected_count == 1
 
 
 def may_be_sole_webhook(cluster: ClusterState, pod: Pod) -> bool:

@@ -10,11 +10,17 @@ After the only pod of a StatefulSet is evicted, the properties of ``WorkloadRepl
                                     old pod                     new pod
                                terminating   gone     created   scheduled   Ready
     lacks_replacement               x          x         x          x
-    is_down                         x          x         x          x
+    is_down_since_move              x          x         x          x
     has_unplanned_replacement                  x         x
     is_between_pods                            x
 
 A ReplicaSet skips the first two stages, because it creates the new pod as soon as the old one begins to terminate.
+
+If a Deployment is rolled out during the move, the new pod belongs to a new ReplicaSet, which has had no move. While
+``is_down_since_move``, the workload still ``lacks_replacement`` in both stages of that rollout::
+
+    no ReplicaSet has an active pod      uncreated_replacements is at least 1
+    the new one's pod is not Ready       that pod is the unready_replacement
 """
 
 from collections import Counter
@@ -44,7 +50,8 @@ class Demand(Enum):
 class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
     """The pods of one workload, and its moves. ``workload_replicas`` builds it.
 
-    It is asked the same questions for each of its pods, so every property that scans the pods is cached.
+    It is asked the same questions for each of its pods, so every property that scans the pods is cached. Do not
+    modify ``pods`` or ``moves``.
     """
 
     pods: list[Pod] = []
@@ -52,13 +59,18 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
     desired_count: int | None = None
     """Its desired number of pods, including the surge of a rollout. None if unknown, as for an operator's pods."""
     moves: dict[str, Move] = {}
-    """The last move of each controller that has had one recently, by controller UID."""
+    """The last move of each controller that has had one recently, by controller UID.
+
+    The properties that count pods use all moves, because each says what it needs in ``ready_to_restore``: a completed
+    move 0, and one whose Ready pods were never recorded all that its controller wants. Neither is in progress, so
+    neither can cause ``is_down_since_move`` or ``has_unplanned_replacement``.
+    """
     demand: Demand = Demand.UNKNOWN
 
     # Counting pods
 
     @property
-    def size(self) -> int:
+    def expected_count(self) -> int:
         """How many pods it should have. If that is unknown, it is estimated, and terminating pods count too."""
         if self.desired_count is not None:
             return self.desired_count
@@ -119,7 +131,7 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
         return self.ready_by_owner[pod.owner_uid] < move.ready_to_restore
 
     @property
-    def is_down(self) -> bool:
+    def is_down_since_move(self) -> bool:
         """Whether it has had no Ready pod since a move. This stays true if the user restarts its rollout."""
         return self.demand is Demand.WANTS_PODS and bool(self.moves_in_progress) and not self.ready_count
 
@@ -128,7 +140,7 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
         """The oldest replacement pod that is not Ready although its move still needs it, or None."""
         unready = [pod for pod in self.pods if not pod.ready and is_active(pod)]
         awaited = [pod for pod in unready if self._is_needed_replacement(pod)]
-        if not awaited and self.is_down:
+        if not awaited and self.is_down_since_move:
             # A rollout since the move has created a new ReplicaSet, whose pods now have to restore the workload.
             awaited = [pod for pod in unready if pod.owner_uid not in self.moves]
         return min(awaited, key=lambda pod: (pod.meta.created_at, pod.key), default=None)
@@ -138,8 +150,8 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
         """How many replacement pods have not been created yet."""
         if not self.moves or self.demand is Demand.ABANDONED:
             return 0
-        if not self.active_count and self.is_down:
-            # The old ReplicaSet may want no pods by now, but the workload still needs at least one.
+        if not self.active_count and self.is_down_since_move:
+            # After a rollout has begun, the old ReplicaSet may want no pods, but the workload still needs one.
             return max(1, self._ready_to_restore)
         active_by_owner = Counter(pod.owner_uid for pod in self.pods if is_active(pod))
         return sum(max(0, move.ready_to_restore - active_by_owner[uid]) for uid, move in self.moves.items())
@@ -169,8 +181,16 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
         return any(pod.node_name is None and not pod.unschedulable and self.is_replacement(pod) for pod in self.pods)
 
     @cached_property
-    def shortage_message(self) -> str:
-        """A message on why the workload cannot spare a pod now, or "" if it can."""
+    def why_no_pod_to_spare(self) -> str:
+        """Why no further pod of the workload should be evicted now, or "" if one may be.
+
+        The first rule that applies decides:
+
+        1. The replacement of an evicted pod is not Ready.
+        2. Pods have not been created, whether or not a move is the cause.
+        3. A member of its StatefulSet is not Ready.
+        4. It should have several pods, but exactly one is Ready. A terminating pod counts until it stops being Ready.
+        """
         if self.unready_replacement is not None:
             return f"pod {self.unready_replacement.key}, which replaces an evicted pod, is not ready"
         if self.missing_count:
@@ -179,7 +199,7 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
             if is_unready_statefulset_pod(pod):
                 return f"pod {pod.key} of its StatefulSet is not ready"
         ready_including_terminating = sum(pod.ready for pod in self.pods)
-        if self.size > 1 and ready_including_terminating == 1:
+        if self.expected_count > 1 and ready_including_terminating == 1:
             return "no other replica is ready"
         return ""
 
