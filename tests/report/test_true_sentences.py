@@ -7,7 +7,7 @@ import pytest
 
 from agent.aws.errors import error_from_code
 from agent.core.decide import decide
-from agent.core.explanations.pods_and_nodepools import explain_pool
+from agent.core.explanations.nodepools import explain_pool
 from agent.model.actions import DisruptNode
 from agent.model.names import PoolName
 from agent.report.costs import cost_text

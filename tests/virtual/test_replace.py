@@ -2,8 +2,9 @@
 
 import pytest
 
+from agent.core.explanations.nodepools import explain_pool
 from agent.core.explanations.nodes import explain_node
-from agent.core.explanations.pods_and_nodepools import explain_pod, explain_pool
+from agent.core.explanations.pods import explain_pod
 from agent.model import names
 from agent.report.plans import explain
 from agent.report.status_problems import list_problem_messages, problems_needing_attention, status_and_headline

@@ -16,8 +16,9 @@ from agent.cli.options import SETTINGS, SETTINGS_VARIABLE
 from agent.cli.planning.plan_options import PlanInput, PlanResult
 from agent.cli.printing import terminal_width
 from agent.core.draining.workloads.workload_names import workload_name
+from agent.core.explanations.nodepools import explain_pool
 from agent.core.explanations.nodes import NodeExplanation, explain_node
-from agent.core.explanations.pods_and_nodepools import explain_pod, explain_pool
+from agent.core.explanations.pods import explain_pod
 from agent.core.forecast.effects_on_workloads import WorkloadAssessment, assess_workloads
 from agent.core.provisioning.provisioning_request_status import request_progress
 from agent.core.scheduling.pod_classification import is_active

@@ -9,7 +9,7 @@ from agent.core.decide import decide
 from agent.core.disruption.colocation_notes import status_notes
 from agent.core.disruption.separation import replica_separation
 from agent.core.explanations.nodes import explain_node
-from agent.core.explanations.pods_and_nodepools import explain_pod
+from agent.core.explanations.pods import explain_pod
 from agent.core.forecast.future_cycles import run_forecast
 from agent.core.state.backoff_kinds import BackoffKind
 from agent.core.state.backoffs import of_kind

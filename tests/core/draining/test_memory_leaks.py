@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.core.draining.memory_leaks import find_leaks
-from agent.core.explanations.pods_and_nodepools import explain_pod, explain_pool
+from agent.core.explanations.nodepools import explain_pool
+from agent.core.explanations.pods import explain_pod
 from agent.core.memory_usage.safety_margin import MIB
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState

@@ -4,7 +4,8 @@ import msgspec
 
 from agent.core.decide import decide
 from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED
-from agent.core.explanations.pods_and_nodepools import NodePoolExplanation, PodExplanation, explain_pod, explain_pool
+from agent.core.explanations.nodepools import NodePoolExplanation, explain_pool
+from agent.core.explanations.pods import PodExplanation, explain_pod
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DisruptionBudget, Node, Pod, Taint

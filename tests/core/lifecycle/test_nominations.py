@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from agent.core.decide import decide
-from agent.core.explanations.pods_and_nodepools import explain_pod
+from agent.core.explanations.pods import explain_pod
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DISRUPTED, Node, Taint
 from agent.model.names import NodeName, PodKey

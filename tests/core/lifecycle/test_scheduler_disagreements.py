@@ -6,7 +6,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.explanations.pods_and_nodepools import explain_pod
+from agent.core.explanations.pods import explain_pod
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import PodKey

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.explanations.pods_and_nodepools import explain_pod
+from agent.core.explanations.pods import explain_pod
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.memory_usage.peak_history import MAX_STORED_WORKLOADS
 from agent.core.memory_usage.safety_margin import MIB

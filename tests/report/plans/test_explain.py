@@ -1,7 +1,7 @@
 """`joinery explain` for NodePool settings that validation rejects but that a cluster may still contain."""
 
 from agent.core.decide import decide
-from agent.core.explanations.pods_and_nodepools import explain_pool
+from agent.core.explanations.nodepools import explain_pool
 from agent.model import names
 from agent.model.kubernetes import DisruptionBudget, NodePool
 from agent.report.plans.explain import pool_json, pool_text
