@@ -3,6 +3,9 @@
 A worker is full if its pods use much more memory than they request, and little is left. kube-scheduler sees only the
 requests, so it would put evicted pods there. The daemon prevents that with a PreferNoSchedule taint, the memory taint.
 But the daemon may not be running, or may lack metrics, and then draining other workers is not safe.
+
+A command first calls ``why_untainted`` or ``why_untainted_in_preview``, and stores the answer in
+``MeasuredUsage.why_untainted``. ``describe_full_workers`` reports that stored answer.
 """
 
 from collections.abc import Collection
@@ -16,48 +19,52 @@ from agent.core.memory_usage.nodes_without_metrics import format_node_names
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.inputs.snapshot import Snapshot
-from agent.model.kubernetes import Node
+from agent.model.names import NodeName
 
 _USAGE_NOT_COUNTED: Final = "countUsedMemory is off"
 
 
 class FullWorkers:
-    """The full workers that accept pods and are not being replaced, according to one of two sources of usage."""
+    """The full workers, according to one of two sources of usage. Each query returns sorted node names."""
 
-    def __init__(self, snapshot_with_excess_in_requests: Snapshot) -> None:
-        self._cluster = ClusterState.of(snapshot_with_excess_in_requests)
+    def __init__(self, snapshot_with_usage_as_requests: Snapshot) -> None:
+        self._cluster = ClusterState.of(snapshot_with_usage_as_requests)
         self._full_names = find_full_nodes(self._cluster)
 
     @classmethod
     def known_to_daemon(cls, snapshot: Snapshot) -> FullWorkers:
+        """Judge by the daemon's usage, which comes only from metrics-server and from stored peaks."""
         return cls(with_used_memory(snapshot))
 
     @classmethod
     def measured_by_command(cls, snapshot: Snapshot, measured: MeasuredUsage) -> FullWorkers:
+        """Judge also by what the command has read from the kubelets, even if countUsedMemory is off."""
         return cls(with_all_excess_in_requests(snapshot, measured))
 
-    def remaining(self, removed_nodes: Collection[str] = ()) -> list[Node]:
-        """Return those that are not removed, sorted by name."""
-        workers: list[Node] = []
+    def remaining(self, removed_nodes: Collection[str] = ()) -> list[NodeName]:
+        """Return the full workers that accept pods, and are neither removed nor being replaced."""
+        workers: list[NodeName] = []
         for node in self._cluster.snapshot.nodes:
             is_schedulable = node.ready == "True" and not node.unschedulable
             is_leaving = names.REPLACE_LABEL in node.meta.labels or node.name in removed_nodes
             if node.name in self._full_names and is_schedulable and not is_leaving:
-                workers.append(node)
-        return sorted(workers, key=lambda node: node.name)
+                workers.append(node.name)
+        return sorted(workers)
 
-    def untainted(self, removed_nodes: Collection[str]) -> list[names.NodeName]:
-        return [node.name for node in self.remaining(removed_nodes) if not node.has_memory_full_taint]
+    def untainted(self, removed_nodes: Collection[str]) -> list[NodeName]:
+        """Return the remaining full workers that lack the memory taint now."""
+        tainted = {node.name for node in self._cluster.snapshot.nodes if node.has_memory_full_taint}
+        return [name for name in self.remaining(removed_nodes) if name not in tainted]
 
-    def exempt(self, removed_nodes: Collection[str]) -> set[names.NodeName]:
-        """Return those that the daemon leaves untainted, because all replicas would land on one other node."""
-        return workers_exempt_from_taint(self._cluster, self._full_names, removed_nodes)
-
-    def awaiting_taint(self, removed_nodes: Collection[str]) -> list[names.NodeName]:
-        """Return those that lack the memory taint, although a daemon would set it now."""
+    def awaiting_taint(self, removed_nodes: Collection[str]) -> list[NodeName]:
+        """Return the remaining full workers that lack the memory taint, although a daemon would set it now."""
         # The daemon does not know yet which nodes will be drained.
-        exempt_now = self.exempt(removed_nodes=())
+        exempt_now = workers_exempt_from_taint(self._cluster, self._full_names)
         return [name for name in self.untainted(removed_nodes) if name not in exempt_now]
+
+    def exempt_after_removal(self, removed_nodes: Collection[str]) -> list[NodeName]:
+        """Return the full workers that will then get no taint, because all replicas would land on one other node."""
+        return sorted(workers_exempt_from_taint(self._cluster, self._full_names, removed_nodes))
 
 
 def why_untainted(
@@ -88,8 +95,9 @@ def why_untainted_in_preview(snapshot: Snapshot, measured: MeasuredUsage, remove
     return _describe_unmeasured(snapshot, FullWorkers.measured_by_command(snapshot, measured).untainted(removed_nodes))
 
 
-def _describe_unmeasured(snapshot: Snapshot, full_workers: Collection[names.NodeName]) -> str:
-    known_names = {node.name for node in FullWorkers.known_to_daemon(snapshot).remaining()}
+def _describe_unmeasured(snapshot: Snapshot, full_workers: Collection[NodeName]) -> str:
+    """Return a message that names those of the command's full workers that the daemon does not see as full, or ""."""
+    known_names = set(FullWorkers.known_to_daemon(snapshot).remaining())
     unmeasured = [name for name in full_workers if name not in known_names]
     return f"the daemon cannot measure {format_node_names(unmeasured)}" if unmeasured else ""
 
@@ -97,21 +105,25 @@ def _describe_unmeasured(snapshot: Snapshot, full_workers: Collection[names.Node
 def describe_full_workers(snapshot: Snapshot, measured: MeasuredUsage, removed_nodes: Collection[str]) -> str:
     """Return a message that names the remaining full workers and says whether they are tainted, or else ""."""
     workers = FullWorkers.measured_by_command(snapshot, measured)
-    worker_names = [node.name for node in workers.remaining(removed_nodes)]
+    worker_names = workers.remaining(removed_nodes)
     if not worker_names:
         return ""
     verb = "is" if len(worker_names) == 1 else "are"
     opening = f"{format_node_names(worker_names)} {verb} full, based on the memory usage of pods"
 
-    if not workers.untainted(removed_nodes):
-        message = f"{opening}, and tainted {names.MEMORY_FULL_TAINT} to keep further pods away"
-    elif measured.daemon_taints_full_workers:
-        message = f"{opening}, and will be tainted {names.MEMORY_FULL_TAINT} to keep further pods away"
-    else:
+    is_any_untainted = bool(workers.untainted(removed_nodes))
+    if is_any_untainted and measured.why_untainted:
         return f"{opening}, and no taint keeps further pods away: {measured.why_untainted}"
-    if exempt := sorted(workers.exempt(removed_nodes)):
-        message += (
-            f"; while no node launched by Joinery is running, {format_node_names(exempt)} is then left untainted, "
-            "because the taint would force all replicas of a workload onto the only other worker"
-        )
-    return message
+    tainted = "will be tainted" if is_any_untainted else "tainted"
+    exception = _describe_exemptions(workers.exempt_after_removal(removed_nodes))
+    return f"{opening}, and {tainted} {names.MEMORY_FULL_TAINT} to keep further pods away{exception}"
+
+
+def _describe_exemptions(exempt_after_removal: Collection[NodeName]) -> str:
+    """Return a clause about the state after the drain, when these workers lose their taint, or "" if none does."""
+    if not exempt_after_removal:
+        return ""
+    return (
+        f"; while no node launched by Joinery is running, {format_node_names(exempt_after_removal)} is then left "
+        "untainted, because the taint would force all replicas of a workload onto the only other worker"
+    )
