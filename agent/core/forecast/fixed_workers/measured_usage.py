@@ -10,6 +10,13 @@ command may see that a pod needs more memory than the daemon would plan for it. 
 * A pod is *underestimated* if it has an excess that nothing allows for: the daemon does not know all of it, or does not
   taint full workers.
 
+For a pod that requests 1 GiB, and that the command's measurement puts at 3 GiB::
+
+    the daemon plans for    memory taint    underestimated
+    1 GiB (no metrics)      either          yes: 2 GiB of excess are unknown
+    3 GiB                   set             no
+    3 GiB                   not set         yes: kube-scheduler still sees 1 GiB
+
 A snapshot's requests may already include excess: ``with_used_memory`` replaces it, and never adds it twice.
 """
 
@@ -41,7 +48,7 @@ class MeasuredUsage(msgspec.Struct, frozen=True):
     """The current memory and CPU usage, as a command has read it from the metrics API or from the kubelets."""
 
     pod_memory: UsageByPod = {}
-    """Only ``memory_bytes`` is read."""
+    """By pod key. Each value holds only ``memory_bytes``; ``of`` builds them from plain numbers."""
     node_memory_bytes: Mapping[str, int] = {}
     """By node name. It includes the node's pods."""
     pod_millicores: Mapping[PodKey, int] = {}
@@ -54,14 +61,16 @@ class MeasuredUsage(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(
-        cls, pods: Mapping[PodKey, int], nodes: Mapping[str, int], cpu: Mapping[PodKey, int] | None = None
+        cls,
+        pod_memory_bytes: Mapping[PodKey, int],
+        node_memory_bytes: Mapping[str, int],
+        pod_millicores: Mapping[PodKey, int] | None = None,
     ) -> MeasuredUsage:
-        """Build a measurement from the bytes that pods and nodes use, and the millicores that pods use."""
-        pod_usage = {key: Resources(memory_bytes=used_bytes) for key, used_bytes in pods.items()}
-        return cls(pod_usage, nodes, cpu or {})
+        pod_memory = {key: Resources(memory_bytes=used_bytes) for key, used_bytes in pod_memory_bytes.items()}
+        return cls(pod_memory, node_memory_bytes, pod_millicores or {})
 
     def memory_of(self, pod: Pod) -> int:
-        """Return the bytes that a pod uses. If it is not measured, return its request.
+        """Return the bytes that a pod uses. If it is not measured, return its request, with any excess that is in it.
 
         Without a request either, a DaemonSet's pod or the like counts as 0, and any other as ``ASSUMED_MEMORY_BYTES``.
         """
@@ -73,7 +82,10 @@ class MeasuredUsage(msgspec.Struct, frozen=True):
         return ASSUMED_MEMORY_BYTES
 
     def overhead_of(self, cluster: ClusterState, node: str) -> int:
-        """Return the bytes that a node needs for its system, its DaemonSets and the eviction threshold."""
+        """Return the bytes that a node needs for its system, its DaemonSets and the eviction threshold.
+
+        The cluster's requests may include excess. As in ``memory_of``, they only stand in for missing measurements.
+        """
         pods = [pod for pod in cluster.pods_by_node.get(names.NodeName(node), ()) if not pod.is_finished]
         daemon_bytes = sum(self.memory_of(pod) for pod in pods if pod.is_tied_to_node)
         workload_bytes = sum(self.memory_of(pod) for pod in pods if not pod.is_tied_to_node)
@@ -83,37 +95,44 @@ class MeasuredUsage(msgspec.Struct, frozen=True):
         return max(assumed_bytes, measured_bytes)
 
 
+# Comparing the command's measurements with the daemon's
+
+
 def find_underestimated_pods(snapshot: Snapshot, measured: MeasuredUsage) -> dict[PodKey, Pod]:
     """Return a copy of each reschedulable, underestimated pod, with its whole excess added to its requests."""
     if measured.daemon_taints_full_workers:
         return find_pods_with_unknown_excess(snapshot, measured)
     # Without the memory taint, even what the daemon knows has no effect on kube-scheduler.
-    return _find_pods_with_any_excess(snapshot, measured)
-
-
-def find_pods_with_unknown_excess(snapshot: Snapshot, measured: MeasuredUsage) -> dict[PodKey, Pod]:
-    """Return those with more excess than the daemon knows. There are none if countUsedMemory is off."""
-    if measured.pod_memory.keys() <= snapshot.used_memory.keys():
-        return {}  # the daemon measures all of these pods itself
-    known_excess = {pod.key: pod.unrequested_memory_bytes for pod in with_used_memory(snapshot).pods}
-    pods = with_used_memory(as_if_daemon_had_measured(snapshot, measured)).pods
-    return {
-        pod.key: pod for pod in pods if pod.unrequested_memory_bytes > known_excess[pod.key] and is_reschedulable(pod)
-    }
-
-
-def _find_pods_with_any_excess(snapshot: Snapshot, measured: MeasuredUsage) -> dict[PodKey, Pod]:
     pods = with_all_excess_in_requests(snapshot, measured).pods
     return {pod.key: pod for pod in pods if pod.unrequested_memory_bytes and is_reschedulable(pod)}
 
 
+def find_pods_with_unknown_excess(snapshot: Snapshot, measured: MeasuredUsage) -> dict[PodKey, Pod]:
+    """Return a copy of each reschedulable pod that has more excess than the daemon knows, with all of it in requests.
+
+    There are none if countUsedMemory is off, because ``with_used_memory`` then adds no excess.
+    """
+    if measured.pod_memory.keys() <= snapshot.used_memory.keys():
+        return {}  # the daemon measures all of these pods itself
+    daemon_view = with_used_memory(snapshot)
+    command_view = with_used_memory(as_if_daemon_had_measured(snapshot, measured))
+    known_excess = {pod.key: pod.unrequested_memory_bytes for pod in daemon_view.pods}
+    return {
+        pod.key: pod
+        for pod in command_view.pods
+        if pod.unrequested_memory_bytes > known_excess[pod.key] and is_reschedulable(pod)
+    }
+
+
 def with_all_excess_in_requests(snapshot: Snapshot, measured: MeasuredUsage) -> Snapshot:
     """Return the snapshot with all known or measured excess added to pods' requests, even if countUsedMemory is off."""
-    settings = msgspec.structs.replace(snapshot.settings, count_used_memory=True)
-    return with_used_memory(msgspec.structs.replace(as_if_daemon_had_measured(snapshot, measured), settings=settings))
+    with_all_measurements = as_if_daemon_had_measured(snapshot, measured)
+    counting_usage = msgspec.structs.replace(snapshot.settings, count_used_memory=True)
+    return with_used_memory(msgspec.structs.replace(with_all_measurements, settings=counting_usage))
 
 
 def as_if_daemon_had_measured(snapshot: Snapshot, measured: MeasuredUsage) -> Snapshot:
     """Return the snapshot with the measurements that the daemon lacks added to its own. No request changes."""
-    used_bytes = {key: usage.memory_bytes for key, usage in measured.pod_memory.items()}
-    return msgspec.structs.replace(snapshot, used_memory=used_bytes | snapshot.used_memory)
+    command_bytes = {key: usage.memory_bytes for key, usage in measured.pod_memory.items()}
+    all_bytes = command_bytes | snapshot.used_memory  # where both have a value, the daemon's wins
+    return msgspec.structs.replace(snapshot, used_memory=all_bytes)
