@@ -37,6 +37,7 @@ class DisruptionCause(msgspec.Struct, frozen=True):
 
 def find_candidate(cluster: ClusterState, plan: Plan, claim: NodeClaim) -> Candidate | None:
     """Return the NodeClaim's node as a candidate for disruption, or None if disruption does not consider it."""
+    # These arguments must match those that the planner gave ``find_candidates``, so they are rebuilt from its plan.
     pod_event_times = {action.claim.name: action.at for action in plan.actions if isinstance(action, RecordPodEvent)}
     # Headroom is spare capacity, which the plan reserves with placeholder pods.
     headroom_keys = {key for key, placeholder in plan.placeholders.items() if placeholder.is_headroom}

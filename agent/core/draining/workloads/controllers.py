@@ -30,7 +30,7 @@ class Controller(msgspec.Struct, frozen=True):
     @property
     def is_serving(self) -> bool:
         """Whether it has a Ready pod, or had one until Joinery evicted it."""
-        has_pods_to_restore = self.move is not None and self.move.ready_to_restore != 0
+        has_pods_to_restore = self.move is not None and self.move.ready_to_restore > 0
         return has_pods_to_restore or any(pod.ready for pod in self.pods)
 
 

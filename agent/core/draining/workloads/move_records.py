@@ -81,7 +81,7 @@ def _record_during_drain(
     if previous is not None and not is_move_complete(previous):
         ready_count = max(ready_now, previous.replicas)  # it may have been scaled up during a long drain
     else:
-        # The daemon may have crashed just after an eviction, before it stored the record.
+        # The move's first record. Terminating pods count, in case the daemon crashed between an eviction and this.
         terminating_count = sum(not is_active(pod) for pod in leaving)
         ready_count = ready_now + terminating_count
 

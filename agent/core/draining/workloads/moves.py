@@ -73,7 +73,7 @@ def _ready_to_restore(record: ReplicasBeforeDrain | None, controller: Workload |
 
 
 def is_move_complete(record: ReplicasBeforeDrain) -> bool:
-    """Return whether the record leaves no pods to restore."""
+    """Return whether the record leaves no pods to restore. ``move_records`` resets it to 0 once they are Ready."""
     return record.replicas == 0
 
 

@@ -28,7 +28,7 @@ def pvc_served_by(cluster: ClusterState, pod: Pod) -> str:
     """Return ``namespace/name`` of a PVC whose data this pod serves by NFS from its own files, or "" if there is none.
 
     Joinery knows for certain that this data exists. So only a disposable annotation on the pod or its workload
-    counts, and not one on its Namespace, Node or NodePool.
+    counts, and not one on its Namespace, Node or NodePool. A server with a lasting volume is assumed to export that.
     """
     pvcs_by_server = cluster.once(_pvcs_by_nfs_server)
     if not pvcs_by_server:

@@ -37,7 +37,7 @@ class _Target(NamedTuple):
     """The NodePool of a new node. None for an existing node."""
     sustained_milli: float
     is_t2_worker: bool
-    """False on the control plane: that CoreDNS may run there must not make a T2 instance the cause of a shortage."""
+    """Whether it is a T2 instance outside the control plane. Only those are blamed for a shortage as T2."""
 
 
 class _Shortage(NamedTuple):
@@ -72,8 +72,7 @@ def _find_targets(
 ) -> dict[NodeName, _Target]:
     """Return the new nodes and the remaining schedulable ones, by name."""
     targets = [
-        _as_target(node_for_launch(launch), launch.instance_type, launch.draft.pool)
-        for launch in forecast.launches
+        _as_target(node_for_launch(launch), launch.instance_type, launch.draft.pool) for launch in forecast.launches
     ]
     for node in cluster.snapshot.nodes:
         if node.name not in removed_nodes and not node.unschedulable and node.ready == "True":
