@@ -20,7 +20,7 @@ from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import DisruptionBudget, Meta, NodePool, Pod, Toleration
 from agent.model.names import PoolName
 from agent.model.plan import Plan
-from agent.model.reasons import BlockedNode
+from agent.model.reasons import BlockedNode, ReasonCode
 
 _BUDGET_REASONS: Final = ("Empty", "Drifted", "Underutilized", "Unhealthy")
 """The disruption reasons that a budget can name."""
@@ -122,7 +122,7 @@ def explain_pool(snapshot: Snapshot, plan: Plan, name: str) -> NodePoolExplanati
     )
 
 
-def _allowed_disruptions(budget_tracker: BudgetTracker, pool: NodePool, reason: str) -> AllowedDisruptions:
+def _allowed_disruptions(budget_tracker: BudgetTracker, pool: NodePool, reason: ReasonCode) -> AllowedDisruptions:
     allowance = budget_tracker.allowed(pool, reason)
     return AllowedDisruptions(reason, allowance.nodes, allowance.message)
 

@@ -8,7 +8,7 @@ A command first calls ``why_untainted`` or ``why_untainted_in_preview``, and sto
 ``MeasuredUsage.why_untainted``. ``describe_full_workers`` reports that stored answer.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from agent.core.draining.untainted_full_workers import workers_exempt_from_taint
@@ -119,7 +119,7 @@ def describe_full_workers(snapshot: Snapshot, measured: MeasuredUsage, removed_n
     return f"{opening}, and {tainted} {names.MEMORY_FULL_TAINT} to keep further pods away{exception}"
 
 
-def _describe_exemptions(exempt_after_removal: Collection[NodeName]) -> str:
+def _describe_exemptions(exempt_after_removal: Sequence[NodeName]) -> str:
     """Return a clause about the state after the drain, when these workers lose their taint, or "" if none does."""
     if not exempt_after_removal:
         return ""
