@@ -1,13 +1,20 @@
 """Chooses the NodePool and the offerings for a *test node*, which boots a baked image before any pod's node does.
 
-That image was baked from the EC2NodeClass's own AMI, the *base image*, and so boots on the same instance types.
+That image was baked from the EC2NodeClass's own AMI, the *base image*, and so boots on the same instance types. The
+launch is therefore planned for the base image, and ``image_test_launch`` swaps in the image to test.
+
+* ``cheapest_test_node`` tells ``blockers`` whether a test is possible at all, and what it costs.
+* ``cheapest_launch`` gives ``image_test_launch`` its launch, and tells ``builder_launch`` whether limits allow one.
+
+Both must rule out the same offerings: reserved ones, which pods need, and those that cannot boot the base image.
+
 An *offering* is an instance type in one zone with one capacity type. Prices are in nano-dollars per hour.
 A *mask* is a set of offerings, as the bits of an int, in which lower bits are cheaper.
 """
 
 import math
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -24,10 +31,10 @@ from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.node_templates import why_unready
 from agent.core.scheduling.daemonsets import build_daemonset_pods
 from agent.core.scheduling.offerings import can_boot_image, is_offering_allowed
-from agent.core.scheduling.requirements import type_labels
+from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import Launch
-from agent.model.ec2 import Image, NodeClass, Offering
+from agent.model.ec2 import Image, InstanceType, NodeClass, Offering
 from agent.model.kubernetes import NodePool, Pod
 from agent.model.names import InstanceTypeName
 from agent.model.reasons import Reason
@@ -37,6 +44,15 @@ RATE_LIMITED: Final = "LaunchRate"
 """Two reason codes of ``LimitTracker``, which ``cheapest_launch`` passes on."""
 _MAX_PRICE_FACTOR: Final = 2
 """The fallback offerings of a test node cost at most this many times as much as the cheapest one."""
+
+
+class _LaunchSearch(NamedTuple):
+    """What is the same for all pools in one call of ``cheapest_launch``."""
+
+    cluster: ClusterState
+    limits: LimitTracker
+    base_image: Image
+    max_price: int | None
 
 
 def cheapest_test_node(
@@ -50,20 +66,27 @@ def cheapest_test_node(
     cheapest: tuple[InstanceTypeName, Offering] | None = None
     lowest_price = math.inf
     for instance_type in cluster.snapshot.instance_types[node_class.name]:
-        # Prices are compared first, which rules out most of the hundreds of types without looking at their labels.
-        cheaper_offerings = [offering for offering in instance_type.offerings if offering.price_nano_usd < lowest_price]
-        if not cheaper_offerings:
-            continue
-        labels = type_labels(instance_type.requirements)
-        if not can_boot_image(base_image, labels):
-            continue
-        for requirements in filter(labels.overlaps, pool_requirements):
-            for offering in cheaper_offerings:
-                is_usable = is_offering_allowed(requirements, offering) and not offering.reservation
-                if is_usable and offering.price_nano_usd < lowest_price:
-                    cheapest = (instance_type.name, offering)
-                    lowest_price = offering.price_nano_usd
+        if offering := _cheapest_offering_below(lowest_price, instance_type, pool_requirements, base_image):
+            cheapest = (instance_type.name, offering)
+            lowest_price = offering.price_nano_usd
     return cheapest
+
+
+def _cheapest_offering_below(
+    price: float, instance_type: InstanceType, pool_requirements: list[Requirements], base_image: Image
+) -> Offering | None:
+    """Return the type's cheapest offering that some pool allows for a test node, if it costs less than ``price``."""
+    # Prices are compared first, which rules out most of the hundreds of types without looking at their labels.
+    cheaper = [offering for offering in instance_type.offerings if offering.price_nano_usd < price]
+    if not cheaper:
+        return None
+    labels = type_labels(instance_type.requirements)
+    if not can_boot_image(base_image, labels):
+        return None
+    usable: list[Offering] = []
+    for requirements in filter(labels.overlaps, pool_requirements):
+        usable += [each for each in cheaper if is_offering_allowed(requirements, each) and not each.reservation]
+    return min(usable, key=lambda offering: offering.price_nano_usd, default=None)
 
 
 def cheapest_launch(
@@ -73,19 +96,17 @@ def cheapest_launch(
 
     ``pools`` must not be empty. A ``max_price`` of None means any price.
     """
-    outcomes = list(_test_launch_per_pool(cluster, limits, pools, base_image, max_price))
+    outcomes = list(_test_launch_per_pool(_LaunchSearch(cluster, limits, base_image, max_price), pools))
     launches = [outcome for outcome in outcomes if isinstance(outcome, Launch)]
     if not launches:
         return outcomes[0]
     return min(launches, key=lambda launch: (launch.price_nano_usd, launch.draft.pool))
 
 
-def _test_launch_per_pool(
-    cluster: ClusterState, limits: LimitTracker, pools: list[NodePool], base_image: Image, max_price: int | None
-) -> Iterator[Launch | Reason]:
+def _test_launch_per_pool(search: _LaunchSearch, pools: list[NodePool]) -> Iterator[Launch | Reason]:
     """Yield for each pool the launch of a cheap node within all limits, or the reason why there is none."""
-    inputs = limits.inputs
-    daemons = cluster.once(_daemon_pods)
+    inputs = search.limits.inputs
+    daemons = search.cluster.once(_daemon_pods)
     index_inputs = (
         OfferingIndexInput((pool,), (inputs.instance_types[pool.node_class],), BASE_RESOURCES, daemons)
         for pool in pools
@@ -95,30 +116,25 @@ def _test_launch_per_pool(
         if unready_reason := why_unready(pool, inputs):
             yield unready_reason
         else:
-            yield _test_launch_in_pool(cluster, limits, pool, offerings, base_image, max_price)
+            yield _test_launch_in_pool(search, pool, offerings)
 
 
-def _test_launch_in_pool(
-    cluster: ClusterState,
-    limits: LimitTracker,
-    pool: NodePool,
-    offerings: OfferingIndex,
-    base_image: Image,
-    max_price: int | None,
-) -> Launch | Reason:
-    if suitable := _suitable_mask(limits, offerings, base_image, max_price):
-        allowed = suitable & limits.mask_within_limits(offerings)
-        if reason := _why_over_limit(limits, pool, offerings, suitable, allowed):
-            return reason
-        if allowed and (launch := _build_launch(cluster, limits, offerings, allowed, base_image)):
-            return launch
-    return Reason("InsufficientCapacity", f"NodePool {pool.name} has no suitable instance type at present")
+def _test_launch_in_pool(search: _LaunchSearch, pool: NodePool, offerings: OfferingIndex) -> Launch | Reason:
+    no_suitable_type = Reason("InsufficientCapacity", f"NodePool {pool.name} has no suitable instance type at present")
+    suitable = _suitable_mask(search, offerings)
+    if not suitable:
+        return no_suitable_type
+    allowed = suitable & search.limits.mask_within_limits(offerings)
+    if reason := _why_over_limit(search.limits, pool, offerings, suitable, allowed):
+        return reason
+    if not allowed:
+        return no_suitable_type
+    return _build_launch(search, offerings, allowed) or no_suitable_type
 
 
-def _suitable_mask(
-    limits: LimitTracker, offerings: OfferingIndex, base_image: Image, max_price: int | None
-) -> OfferingMask:
+def _suitable_mask(search: _LaunchSearch, offerings: OfferingIndex) -> OfferingMask:
     """Return the offerings that could be a test node now if there were no limits."""
+    base_image = search.base_image
 
     def can_be_test_node(entry: PoolOffering) -> bool:
         return not entry.offering.reservation and can_boot_image(base_image, type_labels(entry.type.requirements))
@@ -126,9 +142,9 @@ def _suitable_mask(
     suitable = (
         offerings.mask_where(can_be_test_node)
         & offerings.usable_mask
-        & ~offerings.mask_of_capacity_errors(limits.inputs.current_capacity_errors)
+        & ~offerings.mask_of_capacity_errors(search.limits.inputs.current_capacity_errors)
     )
-    return suitable if max_price is None else suitable & offerings.mask_up_to_price(max_price)
+    return suitable if search.max_price is None else suitable & offerings.mask_up_to_price(search.max_price)
 
 
 def _why_over_limit(
@@ -149,15 +165,16 @@ def _why_over_limit(
     )
 
 
-def _build_launch(
-    cluster: ClusterState, limits: LimitTracker, offerings: OfferingIndex, allowed: OfferingMask, base_image: Image
-) -> Launch | None:
+def _build_launch(search: _LaunchSearch, offerings: OfferingIndex, allowed: OfferingMask) -> Launch | None:
     """Return the launch of the cheapest allowed offerings, or None if none of them would get the base image."""
     # Allow fallbacks, because EC2 may lack the cheapest offering for days, as is common for spot.
     lowest_price = offerings.by_price[lowest_bit(allowed)].price
     mask = narrow_to_one_launch(offerings, allowed & offerings.mask_up_to_price(_MAX_PRICE_FACTOR * lowest_price))
-    [launch] = with_fleet_overrides(cluster, [LaunchFactory(limits.inputs).build_launch(offerings, mask, launch_id=0)])
-    candidates = tuple(override for override in launch.candidates if override.image_id == base_image.id)
+    # Any ID will do: pods refer to their launch by it, and a test node has none.
+    launch = LaunchFactory(search.limits.inputs).build_launch(offerings, mask, launch_id=0)
+    [launch] = with_fleet_overrides(search.cluster, [launch])
+    # Each type gets the class's newest AMI that it can boot. If the class has several, that may not be the base image.
+    candidates = tuple(override for override in launch.candidates if override.image_id == search.base_image.id)
     return replace(launch, candidates=candidates) if candidates else None
 
 
