@@ -1,7 +1,12 @@
 """Works out how far the bakes of an EC2NodeClass have got, from its stored records and what EC2 and the nodes show.
 
-A *bake* makes an AMI from the disk of a *builder* instance, and is *open* until it has given an image or failed. The
-image is *proven* once a *test node* has booted it well. Nothing here changes the ``BakingCycle``.
+A *bake* makes an AMI from the disk of a *builder* instance. The image is *proven* once a *test node* has booted it
+well. Nothing here changes the ``BakingCycle``. ``BakeRecord.state`` is derived from the fields ``image`` and
+``failure``, so setting them changes it:
+
+* RUNNING (neither is set) -> PRODUCED (``image``), when the AMI is available.
+* RUNNING -> FAILED (``failure``), when the bake fails or is canceled. ``cleanup`` then terminates the builder.
+* PRODUCED or FAILED -> REJECTED (both), when ``image_tests`` rejects an image.
 """
 
 from collections.abc import Mapping
@@ -77,13 +82,26 @@ def advance_class(cycle: BakingCycle, node_class: NodeClass, recipes: Mapping[st
 def _advance_architecture(
     cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe, stored_record: BakeRecord | None
 ) -> BakeProgress:
+    """Update the record step by step. The bake comes first, as a rejected image leaves a running bake untouched."""
     record = stored_record or _recover_record(cycle, node_class, recipe)
     if record is None:
         return BakeProgress(recipe)
     record = _advance_bake(cycle, recipe, record)
     create_image = _image_creation(cycle, node_class, recipe, record)
-    record, test = _advance_test(cycle, node_class, recipe, record)
 
+    # Real nodes come before the test, because an image that they failed to start from must be tested again.
+    claims = [claim for claim in cycle.cluster.snapshot.claims if claim.node_class == node_class.name]
+    record = image_tests.with_real_node_starts(cycle.cluster, record, claims, recipe.base_image)
+    images = image_expiry.usable_images(cycle.cluster, cycle.baking, recipe, record)
+    record = _without_unusable_proven_image(cycle, record, images)
+
+    test = None
+    if claim := _test_claim_without_result(cycle, node_class, recipe, record, images):
+        ended_record = _record_if_test_ended(cycle, recipe, record, claim)
+        test = ImageTest(claim.name, recipe.base_image.id, claim.tested_image, is_running=ended_record is None)
+        record = ended_record or record
+
+    # The test may have rejected one of the images, so they are listed again.
     images = image_expiry.usable_images(cycle.cluster, cycle.baking, recipe, record)
     proven = next((image for image in images if image.id == record.proven_image), None)
     newest = images[0] if images else None
@@ -109,8 +127,11 @@ def _advance_bake(cycle: BakingCycle, recipe: BakeRecipe, record: BakeRecord) ->
     """Return the bake's record, updated if the bake has ended or must be canceled."""
     if record.state is BakeState.RUNNING and cycle.has_ec2_listings:
         record = bake_progress.with_outcome(cycle.cluster, cycle.baking, record)
-    if record.state is not BakeState.RUNNING:
-        return record
+    return _canceled_if_needed(cycle, recipe, record) if record.state is BakeState.RUNNING else record
+
+
+def _canceled_if_needed(cycle: BakingCycle, recipe: BakeRecipe, record: BakeRecord) -> BakeRecord:
+    """Return a running bake's record, with a failure if the bake is outdated or its builder is in the way of pods."""
     builder = bake_progress.builder_of(cycle.cluster, record.bake)
     if builder is None:
         return record
@@ -129,7 +150,7 @@ def _advance_bake(cycle: BakingCycle, recipe: BakeRecipe, record: BakeRecord) ->
 
 
 def _image_creation(cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe, record: BakeRecord) -> Action | None:
-    """Return the action that creates the image if the bake is open and its builder has powered off."""
+    """Return the action that creates the image if the bake is running and its builder has powered off."""
     if record.state is not BakeState.RUNNING or not cycle.has_ec2_listings:
         return None
     builder = bake_progress.builder_of(cycle.cluster, record.bake)
@@ -140,34 +161,33 @@ def _image_creation(cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecip
     return actions.CreateImage(reason, builder.id, node_class.name, record.bake, recipe.base_image.id)
 
 
-def _advance_test(
-    cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe, record: BakeRecord
-) -> tuple[BakeRecord, ImageTest | None]:
-    """Return the record with what the class's nodes and its test node have shown, and the test if there is one."""
-    claims = [claim for claim in cycle.cluster.snapshot.claims if claim.node_class == node_class.name]
-    record = image_tests.with_real_node_starts(cycle.cluster, record, claims, recipe.base_image)
-
-    usable_images = image_expiry.usable_images(cycle.cluster, cycle.baking, recipe, record)
-    is_proven_unusable = cycle.has_ec2_listings and all(image.id != record.proven_image for image in usable_images)
+def _without_unusable_proven_image(cycle: BakingCycle, record: BakeRecord, usable: list[BakedImage]) -> BakeRecord:
+    is_unusable = cycle.has_ec2_listings and all(image.id != record.proven_image for image in usable)
     # An image's age is known even while EC2 cannot be listed.
-    if is_proven_unusable or is_expired(cycle, record.proven_image):
-        record = replace(record, proven_image="")
+    return replace(record, proven_image="") if is_unusable or is_expired(cycle, record.proven_image) else record
 
-    newest = usable_images[0] if usable_images else None
+
+def _test_claim_without_result(
+    cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe, record: BakeRecord, usable: list[BakedImage]
+) -> NodeClaim | None:
+    """Return the test node of the image that needs a test, unless there is none or the record has its result."""
+    newest = usable[0] if usable else None
     image_id = image_tests.image_to_test(record, newest, recipe.base_image)
     claim = next((claim for claim in test_claims_of(cycle, node_class) if claim.tested_image == image_id), None)
-    if claim is None or _has_result_of(record, claim):
-        return record, None
+    return claim if claim is not None and claim.name != record.last_test_claim else None
 
-    record = image_tests.with_test_result(cycle.cluster, record, claim, recipe.base_image)
-    if not _has_result_of(record, claim) and cycle.may_block_pods(claim):
+
+def _record_if_test_ended(
+    cycle: BakingCycle, recipe: BakeRecipe, record: BakeRecord, claim: NodeClaim
+) -> BakeRecord | None:
+    """Return the record with the result of this test node, or None if its test goes on."""
+    updated = image_tests.with_test_result(cycle.cluster, record, claim, recipe.base_image)
+    if updated != record:
+        return updated
+    if cycle.may_block_pods(claim):
         cause = "the image's test node was removed to free capacity for pending pods"
-        record = image_tests.with_inconclusive_test(record, claim, cause, cycle.now)
-    return record, ImageTest(claim.name, recipe.base_image.id, image_id, is_running=not _has_result_of(record, claim))
-
-
-def _has_result_of(record: BakeRecord, test_claim: NodeClaim) -> bool:
-    return record.last_test_claim == test_claim.name
+        return image_tests.with_inconclusive_test(record, claim, cause, cycle.now)
+    return None
 
 
 def test_claims_of(cycle: BakingCycle, node_class: NodeClass) -> list[NodeClaim]:
