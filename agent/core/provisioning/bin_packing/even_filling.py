@@ -19,9 +19,7 @@ import msgspec
 from agent.core.provisioning.bin_packing.node_being_filled import NodeBeingFilled
 from agent.core.provisioning.bin_packing.offering_index import ResourceVector
 from agent.core.provisioning.bin_packing.problem import PackingProblem
-from agent.core.provisioning.bin_packing.trial_types import (
-    NodeType,
-)
+from agent.core.provisioning.bin_packing.trial_types import NodeType
 
 # These constants trade the price of the result against speed. No value makes a result invalid.
 _BLOCK_SIZE: Final = 24
@@ -52,11 +50,13 @@ class _DemandQueue(msgspec.Struct):
         return cls(largest_first, [-amounts[dimension] for amounts in requests], block_minimums)
 
 
-def build_queues(problem: PackingProblem, demand_indexes: Iterable[int], scale: Sequence[float]) -> list[_DemandQueue]:
-    """Put each demand in the queue of the resource that it needs most. ``scale`` makes the resources comparable."""
-    demands_by_dimension: list[list[int]] = [[] for _ in scale]
+def build_queues(
+    problem: PackingProblem, demand_indexes: Iterable[int], weights: Sequence[float]
+) -> list[_DemandQueue]:
+    """Put each demand in the queue of the resource that it needs most. ``weights`` make the resources comparable."""
+    demands_by_dimension: list[list[int]] = [[] for _ in weights]
     for index in demand_indexes:
-        shares = list(map(mul, problem.demands[index].requests, scale))
+        shares = scaled(problem.demands[index].requests, weights)
         demands_by_dimension[shares.index(max(shares))].append(index)
     return [_DemandQueue.build(problem, indexes, dimension) for dimension, indexes in enumerate(demands_by_dimension)]
 
@@ -69,7 +69,7 @@ class NodeFiller(msgspec.Struct, frozen=True):
     """For each demand, the units that have no node yet. The caller lowers them when it keeps a node."""
     queues: list[_DemandQueue]
     """One for each dimension."""
-    capped_gap_fillers: list[int]
+    one_per_node_demands: list[int]
     """Demands of which only a few pods may share a node, as with anti-affinity, so that each node should take one."""
 
     def fill(self, node_type: NodeType, first_demand: int, target_shares: Sequence[float]) -> NodeBeingFilled | None:
@@ -80,17 +80,22 @@ class NodeFiller(msgspec.Struct, frozen=True):
         node = NodeBeingFilled(self.problem, node_type.offering_bit, node_type.capacity)
         if not self._add_first_unit(node, first_demand, frozenset()):
             return None
-        self._add_capped_gap_filler(node)
-        targets = map(mul, target_shares, node_type.capacity)
+        self._add_one_per_node_unit(node)
+        targets = scaled(node_type.capacity, target_shares)
         self._fill_evenly(node, progress_per_amount=[1.0 / target if target else 0.0 for target in targets])
         return node
 
     def _fill_evenly(self, node: NodeBeingFilled, progress_per_amount: Sequence[float]) -> None:
+        """Add pods until no queue has one that fits.
+
+        The node only gets fuller, so a demand that was too large stays so, and the position in a queue never goes back.
+        The loop ends because each pass adds a unit, advances a position, or closes a dimension.
+        """
         queue_positions = [0] * len(self.queues)
         open_dimensions = [dimension for dimension, queue in enumerate(self.queues) if queue.demand_indexes]
         while open_dimensions:
-            progress = list(map(mul, node.used, progress_per_amount))
-            lagging = min(open_dimensions, key=progress.__getitem__)
+            progress = scaled(node.used, progress_per_amount)
+            lagging = min(open_dimensions, key=progress.__getitem__)  # the one with the least progress
             position = self._next_fitting_position(node, lagging, queue_positions[lagging])
             if position is None:
                 open_dimensions.remove(lagging)
@@ -108,13 +113,13 @@ class NodeFiller(msgspec.Struct, frozen=True):
     def _available_units(self, node: NodeBeingFilled, demand_index: int) -> int:
         return self.remaining_units[demand_index] - node.units_by_demand.get(demand_index, 0)
 
-    def _add_capped_gap_filler(self, node: NodeBeingFilled) -> None:
-        """Add one unit of ``capped_gap_fillers`` to the node before other pods fill it, if one fits.
+    def _add_one_per_node_unit(self, node: NodeBeingFilled) -> None:
+        """Add one unit of ``one_per_node_demands`` to the node before other pods fill it, if one fits.
 
         Each such unit that is left behind needs a further node later.
         """
-        for index in self.capped_gap_fillers:
-            if self._available_units(node, index) > 0 and all(map(le, self.problem.demands[index].requests, node.free)):
+        for index in self.one_per_node_demands:
+            if self._available_units(node, index) > 0 and _fits(self.problem.demands[index].requests, node.free):
                 node.add(index, 1)  # if a constraint rejects it, the node goes without one
                 return
 
@@ -131,7 +136,10 @@ class NodeFiller(msgspec.Struct, frozen=True):
         return node.add(demand_index, 1) > 0
 
     def _add_unit_matching(self, node: NodeBeingFilled, selector: int, in_progress: frozenset[int]) -> bool:
-        """Add one unit of any demand that matches the selector. Return whether that succeeded."""
+        """Add one unit of any demand that matches the selector. Return whether that succeeded.
+
+        A failed try is not undone: the pods that were added for its affinity stay, as they are valid without it.
+        """
         for index, demand in enumerate(self.problem.demands):
             if selector not in demand.host_rule.matching_selectors or index in in_progress:
                 continue
@@ -142,25 +150,38 @@ class NodeFiller(msgspec.Struct, frozen=True):
     def _next_fitting_position(self, node: NodeBeingFilled, dimension: int, start: int) -> int | None:
         """Return the first position from ``start`` in the dimension's queue whose demand may fit the node, or None."""
         queue = self.queues[dimension]
-        demands = self.problem.demands
-        free = node.free
-
         # Skip the demands that are too large in this dimension, and then whole blocks that are too large in another.
-        start = bisect_left(queue.negated_requests, -free[dimension], start)
+        start = bisect_left(queue.negated_requests, -node.free[dimension], start)
         while start < len(queue.demand_indexes):
             block = start // _BLOCK_SIZE
             block_end = (block + 1) * _BLOCK_SIZE
-            if all(map(le, queue.block_minimums[block], free)):
-                for position, index in enumerate(queue.demand_indexes[start:block_end], start):
-                    demand = demands[index]
-                    # ``_available_units``, written inline because this is the hottest loop.
-                    is_available = self.remaining_units[index] > node.units_by_demand.get(index, 0)
-                    if not is_available or id(demand.host_rule) in node.rejected_rule_ids:
-                        continue
-                    if all(map(le, demand.requests, free)):
-                        return position
+            if all(map(le, queue.block_minimums[block], node.free)):  # ``_fits``, inline for speed
+                offset = self._first_fitting_offset(node, queue.demand_indexes[start:block_end])
+                if offset is not None:
+                    return start + offset
             start = block_end
         return None
+
+    def _first_fitting_offset(self, node: NodeBeingFilled, demand_indexes: list[int]) -> int | None:
+        """Return where in the list the first demand is that may fit. This is the hottest loop, so it calls no helper."""
+        demands = self.problem.demands
+        rule_numbers = self.problem.host_rule_numbers
+        for offset, index in enumerate(demand_indexes):
+            is_available = self.remaining_units[index] > node.units_by_demand.get(index, 0)
+            # ``node.add`` records each host rule that it rejects, which spares trying the other demands with that rule.
+            if not is_available or rule_numbers[index] in node.rejected_host_rules:
+                continue
+            if all(map(le, demands[index].requests, node.free)):
+                return offset
+        return None
+
+
+def scaled(amounts: ResourceVector, factors: Sequence[float]) -> list[float]:
+    return list(map(mul, amounts, factors))
+
+
+def _fits(requests: ResourceVector, free: ResourceVector) -> bool:
+    return all(map(le, requests, free))
 
 
 def _units_to_overtake(progress: float, next_progress: float, progress_per_unit: float) -> int:

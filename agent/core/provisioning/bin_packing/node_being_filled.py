@@ -2,6 +2,10 @@
 
 A *demand* is a set of identical pods, and a *unit* is one of them, or several that must share a node. A *mask* is a set
 of offerings, as the bits of an int. A *host rule* holds a pod's constraints on the other pods of its node.
+
+A NodePool's *minValues* demands a choice among, say, five instance types, so a node takes no pod that would leave it
+fewer. The policy BestEffort lowers that number to what fits the node's first pod, so that one pod always gets a node.
+``PackingProblem.narrow_to_min_values`` removes the offerings of the pools that fall short, which may leave the mask 0.
 """
 
 from collections.abc import Sequence
@@ -37,13 +41,13 @@ class NodeBeingFilled(msgspec.Struct):
     allowed_mask: OfferingMask = ALL_OFFERINGS
     """The offerings whose labels and taints suit all its pods. They may be too small."""
     first_pod_mask: OfferingMask = 0
-    """The offerings that fit its first pod; see ``min_values``."""
+    """The offerings that fit its first pod, which are the baseline for minValues under BestEffort."""
     requirements: Requirements = NO_REQUIREMENTS
     host_state: HostState = EMPTY_HOST
-    rejected_rule_ids: set[int] = set()
-    """The ``id`` of each host rule under which the node has rejected a pod. Solvers may skip such pods to save time.
+    rejected_host_rules: set[int] = set()
+    """The ``PackingProblem.host_rule_numbers`` of the rules under which ``add`` has rejected a pod.
 
-    Equal pods share one rule object. An entry is never removed, even if a later pod satisfies the rule's affinity.
+    It is only a hint by which solvers skip pods. An entry stays even if a later pod satisfies the rule's affinity.
     """
 
     @classmethod
@@ -59,7 +63,7 @@ class NodeBeingFilled(msgspec.Struct):
     def add(self, demand_index: int, max_units: int) -> int:
         """Add as many units of the demand as fit, up to ``max_units``, and return how many were added.
 
-        If none fit, only ``rejected_rule_ids`` may change. This is every solver's innermost step, so checks are inline.
+        If none fit, only ``rejected_host_rules`` may change. Checks are inline, as this is the solvers' inner loop.
         """
         problem = self.problem
         demand = problem.demands[demand_index]
@@ -68,15 +72,15 @@ class NodeBeingFilled(msgspec.Struct):
         # Do the labels and taints allow the pods?
         allowed_mask = self.allowed_mask & demand.mask
         if is_empty:
-            requirements = demand.requirements
+            requirements = demand.requirements  # nothing to combine, and ``demand.mask`` already meets them
         else:
-            requirements, meeting_requirements = problem.combine_requirements(self.requirements, demand.requirements)
-            allowed_mask &= meeting_requirements
+            requirements, requirements_mask = problem.combine_requirements(self.requirements, demand.requirements)
+            allowed_mask &= requirements_mask
         if self.offering_bit is None:
-            possible_offerings = self._mask_fitting_with(demand, 1)
+            possible_mask = self._mask_fitting_with(demand, 1)
         else:
-            possible_offerings = 1 << self.offering_bit
-        if not allowed_mask & possible_offerings:
+            possible_mask = 1 << self.offering_bit
+        if not allowed_mask & possible_mask:
             return 0
 
         # How many units do the resources and the host rules allow?
@@ -88,7 +92,7 @@ class NodeBeingFilled(msgspec.Struct):
             allowed_pods = self.host_state.count_fitting(demand.host_rule, units * demand.pods_per_unit)
             units = min(units, allowed_pods // demand.pods_per_unit)
             if not units:
-                self.rejected_rule_ids.add(id(demand.host_rule))
+                self.rejected_host_rules.add(problem.host_rule_numbers[demand_index])
 
         # ``free`` ensures only that a chosen offering fits. Without one, or with minValues, count the offerings left.
         first_pod_mask = self.first_pod_mask
@@ -112,9 +116,12 @@ class NodeBeingFilled(msgspec.Struct):
         return units
 
     def finish(self) -> NewNode:
-        """Return the finished node. It may become any offering that fits its pods, even if one was chosen before."""
+        """Return the finished node, which must have a pod. It may become any offering that fits its pods.
+
+        An offering chosen in advance, or the mask given to ``of_any_type``, only steered the filling. No pod requires
+        it, so it is dropped here. The offerings that ``add`` found for the last pod still fit, so some always do.
+        """
         offerings = self.problem.offerings
-        # Not ``allowed_mask``: that includes the restriction given to ``of_any_type``, such as a price ceiling.
         mask = offerings.mask_fitting(self.used)
         for demand_index in self.units_by_demand:
             mask &= self.problem.demands[demand_index].mask
