@@ -18,22 +18,18 @@ pods, or several that must share a node. A *mask* is a set of offerings, as the 
 or preferred limit on the pods per node that match a selector, such as 1 for an anti-affinity.
 """
 
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from itertools import islice
-from operator import mul
 from typing import Final, NamedTuple
 
-import msgspec
-
 from agent.core.provisioning.bin_packing.batches import form_batches, reserved_for_later_batches
-from agent.core.provisioning.bin_packing.even_filling import NodeFiller, build_queues
+from agent.core.provisioning.bin_packing.even_filling import NodeFiller, build_queues, scaled
 from agent.core.provisioning.bin_packing.linear_program import solve_lp
 from agent.core.provisioning.bin_packing.node_being_filled import NodeBeingFilled
 from agent.core.provisioning.bin_packing.offering_index import ResourceVector, sum_vectors
-from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
 from agent.core.provisioning.bin_packing.problem import NewNode, PackingProblem
 from agent.core.provisioning.bin_packing.strategies import QuickStrategy, Strategy, ThoroughStrategy
+from agent.core.provisioning.bin_packing.tightest_cap import under_tightest_cap
 from agent.core.provisioning.bin_packing.trial_types import (
     EqualShareTypes,
     NodeType,
@@ -46,7 +42,7 @@ from agent.core.provisioning.bin_packing.trial_types import (
 _COPIES_DIVISOR: Final = 3
 """If the remaining pods could fill n copies of the best trial node, n divided by this number are kept at once."""
 _REPLAN_FRACTION: Final = 0.8
-"""A ``_Plan`` is replaced when the remaining requests have shrunk to this fraction since it was made."""
+"""A ``_FillingPlan`` is replaced when the remaining requests have shrunk to this fraction since it was made."""
 
 
 def pack_greedily(
@@ -60,193 +56,173 @@ def pack_greedily(
         min_node_price: Cheaper types are avoided, unless all suitable types are cheaper. This leads to fewer nodes.
         first_pod_choices: How many different demands to try as the first pod of each node.
     """
-    demands = problem.demands
     strategy = ThoroughStrategy(problem) if thorough else QuickStrategy(problem)
     batches = form_batches(problem)
-    remaining_units = [demand.count for demand in demands]
+    remaining_units = [demand.count for demand in problem.demands]
     nodes: list[NewNode] = []
     for position, batch in enumerate(batches):
-        # Units that are reserved for later batches are hidden from this one.
         reserved = reserved_for_later_batches(problem, remaining_units, batches[position:])
-        for index, units in reserved.items():
-            remaining_units[index] -= units
-
-        mask = demands[batch[0]].mask  # the same for all demands of a batch
-        eligible = [index for index, demand in enumerate(demands) if demand.mask & mask and remaining_units[index]]
-        packer = _BatchPacker(problem, remaining_units, eligible, frozenset(batch), strategy, first_pod_choices)
-        nodes += packer.pack(mask, min_node_price)
-
-        for index, units in reserved.items():
-            remaining_units[index] += units
+        usable_units = [units - reserved.get(index, 0) for index, units in enumerate(remaining_units)]
+        unplaced = _UnplacedPods(problem, batch, usable_units)
+        all_types = usable_types(problem, unplaced.batch_mask, unplaced.total_requests, min_node_price)
+        nodes += _BatchPacker(problem, unplaced, all_types, strategy, first_pod_choices).pack()
+        remaining_units = [units + reserved.get(index, 0) for index, units in enumerate(unplaced.units)]
     return nodes
+
+
+class _UnplacedPods:
+    """The pods that one batch may put on its nodes, and that have no node yet. Only ``take`` changes them."""
+
+    def __init__(self, problem: PackingProblem, batch: list[int], units_by_demand: list[int]) -> None:
+        demands = problem.demands
+        self.units = units_by_demand
+        self.batch = frozenset(batch)
+        """The batch's own demands. Each node starts with one of them."""
+        self.batch_mask = demands[batch[0]].mask  # the same for all demands of a batch
+        self.eligible = [i for i, demand in enumerate(demands) if demand.mask & self.batch_mask and self.units[i]]
+        """The demands, of this batch or another, that may use some of the batch's offerings."""
+        self.total_requests = sum_vectors(
+            [amount * self.units[index] for amount in demands[index].requests] for index in self.eligible
+        )
+
+    def take(self, node: NodeBeingFilled, copies: int) -> None:
+        """Remove the pods of this many copies of the node."""
+        for index, units in node.units_by_demand.items():
+            self.units[index] -= units * copies
+        totals_and_used = zip(self.total_requests, node.used, strict=True)
+        self.total_requests = tuple([total - used * copies for total, used in totals_and_used])
 
 
 class _Prices(NamedTuple):
     """The LP's solution for the remaining pods."""
 
     unit_prices: tuple[float, ...]
-    scale: tuple[float, ...]
+    inverse_capacity: tuple[float, ...]
     """For each resource, 1 divided by the total capacity in the solution. It makes CPUs and bytes comparable."""
     node_count: float
     type_indexes: tuple[int, ...]
     """The types in the solution, from which the next LP starts."""
 
 
-_NO_PRICES: Final = _Prices((), (), 0.0, ())
-
-
-def _solve_prices(total_requests: ResourceVector, all_types: list[NodeType], previous: _Prices) -> _Prices:
+def _solve_prices(total_requests: ResourceVector, all_types: list[NodeType], start_types: tuple[int, ...]) -> _Prices:
     offers = [(node_type.price, node_type.capacity) for node_type in all_types]
-    solution = solve_lp(total_requests, offers, previous.type_indexes)
-    scale = []
+    solution = solve_lp(total_requests, offers, start_types)
+    inverses = []
     for dimension in range(len(total_requests)):
         capacity = sum(count * all_types[index].capacity[dimension] for index, count in solution.instances.items())
-        scale.append(1.0 / capacity if capacity else 0.0)
-    return _Prices(solution.unit_prices, tuple(scale), sum(solution.instances.values()), tuple(solution.instances))
+        inverses.append(1.0 / capacity if capacity else 0.0)
+    return _Prices(solution.unit_prices, tuple(inverses), sum(solution.instances.values()), tuple(solution.instances))
 
 
-class _Plan(NamedTuple):
-    """How the next nodes are filled. It takes sorting to make one, so it is kept for many nodes."""
+class _FillingPlan(NamedTuple):
+    """How the next nodes are filled. It takes sorting to make one, so it is kept for many nodes, with new prices."""
 
+    prices: _Prices
     first_pod_order: list[int]
     trial_types: TrialTypes
     filler: NodeFiller
     caps_force_nodes: bool
-    """Whether a cap forces more nodes than the resources would."""
+    """Whether a cap forces more nodes than the resources would. The types are then chosen without regard to prices."""
     initial_requests: ResourceVector
-    initial_scale: tuple[float, ...]
+    initial_prices: _Prices
 
     def is_outdated(self, total_requests: ResourceVector) -> bool:
-        # The current scale adapts to the remaining pods, so that by it they would never seem to shrink.
-        size: float = sum(map(mul, total_requests, self.initial_scale))
-        initial_size: float = sum(map(mul, self.initial_requests, self.initial_scale))
-        return size <= initial_size * _REPLAN_FRACTION
+        # The current solution shrinks with the remaining pods, so that relative to it they would never seem to.
+        weights = self.initial_prices.inverse_capacity
+        return sum(scaled(total_requests, weights)) <= sum(scaled(self.initial_requests, weights)) * _REPLAN_FRACTION
 
 
-class _BatchPacker(msgspec.Struct, frozen=True):
-    """Fills new nodes until the pods of one batch are placed.
-
-    In its methods, ``total_requests`` is the sum of the requests of all eligible pods that are still unplaced, and
-    ``all_types`` are the types that the batch may use, cheapest first.
-    """
+class _BatchPacker(NamedTuple):
+    """Fills new nodes until the pods of one batch are placed."""
 
     problem: PackingProblem
-    remaining_units: list[int]
-    """For each demand, the units that have no node yet. The list is shared with the caller, and updated in place."""
-    eligible_demands: list[int]
-    """All demands that may use some of the batch's offerings."""
-    batch: frozenset[int]
-    """The demands of this batch. Each node starts with one of them; the other eligible demands only fill gaps."""
+    unplaced: _UnplacedPods
+    all_types: list[NodeType]
+    """The types that the batch may use, cheapest first."""
     strategy: Strategy
     first_pod_choices: int
 
-    def pack(self, mask: OfferingMask, min_node_price: int) -> Iterator[NewNode]:
-        """Yield new nodes from the offerings in ``mask``, and subtract their pods from ``remaining_units``."""
-        total_requests = sum_vectors(self._remaining_requests(index) for index in self.eligible_demands)
-        all_types = usable_types(self.problem, mask, total_requests, min_node_price)
-        prices = _NO_PRICES
-        plan: _Plan | None = None
-        while first_demands := self._first_pod_candidates(plan.first_pod_order if plan else self.eligible_demands):
-            if plan is None or plan.is_outdated(total_requests):
-                prices = _solve_prices(total_requests, all_types, prices)
-                plan = self._make_plan(total_requests, all_types, prices)
-            elif not plan.caps_force_nodes:  # if they do, the plan has chosen the types without regard to prices
-                prices = _solve_prices(total_requests, all_types, prices)
-
-            trial_nodes = self._trial_nodes(plan, prices, total_requests, all_types, first_demands)
+    def pack(self) -> list[NewNode]:
+        """Return the new nodes, and take their pods from ``unplaced``. Pods that no trial node accepts stay there."""
+        nodes: list[NewNode] = []
+        plan: _FillingPlan | None = None
+        while first_demands := self._first_pod_candidates(plan):
+            plan = self._refresh_plan(plan)
+            trial_nodes = self._trial_nodes(plan, first_demands)
             if not trial_nodes:
-                return  # the rest of the batch stays in ``remaining_units``
+                break
             plan.trial_types.record_results(trial_nodes)
+            nodes += self._keep_copies(trial_nodes[0])
+        return nodes
 
-            node = trial_nodes[0]
-            possible_copies = min(self.remaining_units[index] // units for index, units in node.units_by_demand.items())
-            copies = max(1, possible_copies // _COPIES_DIVISOR)
-            for index, units in node.units_by_demand.items():
-                self.remaining_units[index] -= units * copies
-            total_requests = tuple(
-                [total - used * copies for total, used in zip(total_requests, node.used, strict=True)]
-            )
-            yield from [node.finish()] * copies
-
-    def _remaining_requests(self, demand_index: int) -> list[int]:
-        units = self.remaining_units[demand_index]
-        return [amount * units for amount in self.problem.demands[demand_index].requests]
-
-    def _first_pod_candidates(self, order: list[int]) -> list[int]:
+    def _first_pod_candidates(self, plan: _FillingPlan | None) -> list[int]:
         """Return the demands to try as the first pod of the next node. The list is empty once the batch is placed."""
-        unplaced = (index for index in order if self.remaining_units[index] and index in self.batch)
-        return list(islice(unplaced, self.first_pod_choices))
+        unplaced = self.unplaced
+        order = plan.first_pod_order if plan else unplaced.eligible
+        candidates = (index for index in order if unplaced.units[index] and index in unplaced.batch)
+        return list(islice(candidates, self.first_pod_choices))
 
-    def _make_plan(self, total_requests: ResourceVector, all_types: list[NodeType], prices: _Prices) -> _Plan:
-        unplaced = [index for index in self.eligible_demands if self.remaining_units[index]]
-        capped, nodes_for_cap = self._tightest_cap(unplaced)
+    def _refresh_plan(self, plan: _FillingPlan | None) -> _FillingPlan:
+        """Return the plan for the next node: a new one if it is due, or else this one, with new prices if they matter."""
+        total_requests = self.unplaced.total_requests
+        start_types = plan.prices.type_indexes if plan else ()
+        if plan is None or plan.is_outdated(total_requests):
+            return self._make_plan(_solve_prices(total_requests, self.all_types, start_types))
+        if plan.caps_force_nodes:
+            return plan
+        return plan._replace(prices=_solve_prices(total_requests, self.all_types, start_types))
+
+    def _keep_copies(self, node: NodeBeingFilled) -> list[NewNode]:
+        """Return one or more copies of the node, and take their pods from ``unplaced``."""
+        possible_copies = min(self.unplaced.units[index] // units for index, units in node.units_by_demand.items())
+        copies = max(1, possible_copies // _COPIES_DIVISOR)
+        self.unplaced.take(node, copies)
+        return [node.finish()] * copies  # a ``NewNode`` is immutable and names no pods, so one object serves for all
+
+    def _make_plan(self, prices: _Prices) -> _FillingPlan:
+        unplaced = self.unplaced
+        indexes = [index for index in unplaced.eligible if unplaced.units[index]]
+        capped, forced_nodes = under_tightest_cap(self.problem, indexes, unplaced.units)
 
         # The batch's own demands come first, among them the capped ones, and among those the most valuable.
         def rank(index: int) -> tuple[bool, bool, float, int]:
             value = self.strategy.unit_value(index, prices.unit_prices)
-            return (index not in self.batch, index not in capped, -value, index)
+            return (index not in unplaced.batch, index not in capped, -value, index)
 
-        order = sorted(unplaced, key=rank)
-        caps_force_nodes = nodes_for_cap > max(1.0, prices.node_count)
+        order = sorted(indexes, key=rank)
+        caps_force_nodes = forced_nodes > max(1.0, prices.node_count)
         trial_types: TrialTypes
         if caps_force_nodes:
-            trial_types = EqualShareTypes(all_types, [amount / nodes_for_cap for amount in total_requests])
-            gap_fillers = [index for index in order if index in capped and index not in self.batch]
+            trial_types = EqualShareTypes(self.all_types, [amount / forced_nodes for amount in unplaced.total_requests])
+            # The batch's own capped pods start the nodes. Each node should also take one of another batch.
+            one_per_node = [index for index in order if index in capped and index not in unplaced.batch]
         else:
             trial_types = self.strategy.new_trial_types()
-            gap_fillers = []
-        queues = build_queues(self.problem, order, prices.scale)
-        filler = NodeFiller(self.problem, self.remaining_units, queues, gap_fillers)
-        return _Plan(order, trial_types, filler, caps_force_nodes, total_requests, prices.scale)
+            one_per_node = []
+        queues = build_queues(self.problem, order, prices.inverse_capacity)
+        filler = NodeFiller(self.problem, unplaced.units, queues, one_per_node)
+        return _FillingPlan(prices, order, trial_types, filler, caps_force_nodes, unplaced.total_requests, prices)
 
-    def _tightest_cap(self, demand_indexes: Iterable[int]) -> tuple[set[int], float]:
-        """Find the cap on the pods per node that forces the most nodes. Return its demands, and that number of nodes.
-
-        For example, 10 replicas with anti-affinity to each other have a cap of 1, and force 10 nodes. Without any cap,
-        the result is (empty set, 0).
-        """
-        # The unplaced pods of each demand, by (selector, maximum pods per node).
-        pods_by_cap: defaultdict[tuple[int, int], dict[int, int]] = defaultdict(dict)
-        for index in demand_indexes:
-            demand = self.problem.demands[index]
-            for selector, max_pods in (*demand.host_rule.caps, *demand.host_rule.preferred_caps):
-                if selector in demand.host_rule.matching_selectors and max_pods:
-                    pods_by_cap[selector, max_pods][index] = self.remaining_units[index] * demand.pods_per_unit
-        if not pods_by_cap:
-            return set(), 0.0
-
-        def forced_nodes(cap: tuple[int, int]) -> float:
-            _, max_pods = cap
-            return sum(pods_by_cap[cap].values()) / max_pods
-
-        tightest = max(pods_by_cap, key=lambda cap: (forced_nodes(cap), cap))
-        return set(pods_by_cap[tightest]), forced_nodes(tightest)
-
-    def _trial_nodes(
-        self,
-        plan: _Plan,
-        prices: _Prices,
-        total_requests: ResourceVector,
-        all_types: list[NodeType],
-        first_demands: Sequence[int],
-    ) -> list[NodeBeingFilled]:
+    def _trial_nodes(self, plan: _FillingPlan, first_demands: Sequence[int]) -> list[NodeBeingFilled]:
         """Fill a node for each of a few types and each first demand. Return those that took a pod, best value first."""
+        total_requests = self.unplaced.total_requests
         first_requests = self.problem.demands[first_demands[0]].requests
-        chosen_types = plan.trial_types.choose(all_types, total_requests, prices.unit_prices)
+        chosen_types = plan.trial_types.choose(self.all_types, total_requests, plan.prices.unit_prices)
         large_enough = [node_type for node_type in chosen_types if node_type.can_hold(first_requests)]
         # A node aims to use the same share of each resource as the LP's solution does.
-        target_shares = list(map(mul, total_requests, prices.scale))
+        target_shares = scaled(total_requests, plan.prices.inverse_capacity)
 
         trial_nodes = []
-        for node_type in large_enough or cheapest_holding(first_requests, all_types):
+        for node_type in large_enough or cheapest_holding(first_requests, self.all_types):
             for first_demand in first_demands:
                 node = plan.filler.fill(node_type, first_demand, target_shares)
                 if node is not None:
                     trial_nodes.append(node)
-        return sorted(trial_nodes, key=lambda node: self._price_per_value(node, prices))
+        return sorted(trial_nodes, key=lambda node: self._price_per_value(node, plan.prices))
 
     def _price_per_value(self, node: NodeBeingFilled, prices: _Prices) -> float:
         """Return the price of the cheapest offering for the node's pods, divided by their value. Lower is better."""
         offerings = self.problem.offerings
         price = offerings.lowest_price(node.allowed_mask & offerings.mask_fitting(node.used))
+        # The value can be 0, because the LP gives no price to a resource of which its solution has a surplus.
         return price / (self.strategy.node_value(node, prices.unit_prices) or 1.0)
