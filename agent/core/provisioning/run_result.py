@@ -64,6 +64,7 @@ def build_result(
         price_nano_usd=sum(launch.price_nano_usd for launch in launches),
         lower_bound_nano_usd=inputs.decided.lower_bound_nano_usd + run_lower_bound(run, _launch_id_by_pod(launches)),
         next_at=run.limits.next_launch_at(),
+        is_rate_limited=run.limits.next_launch_at() is not None,
     )
 
 

@@ -38,6 +38,8 @@ class SchedulingResult(msgspec.Struct, frozen=True):
     """A lower bound on the hourly price of any set of nodes that could run the pods of the launches."""
     next_at: datetime | None = None
     """When more can be launched even if nothing else changes, or None if waiting does not help."""
+    is_rate_limited: bool = False
+    """Whether launchesPerMinute has delayed a launch in the scheduler's last run."""
 
 
 class SchedulingInput(msgspec.Struct, frozen=True):

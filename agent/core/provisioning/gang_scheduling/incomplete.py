@@ -62,6 +62,6 @@ def without_gangs(inputs: SchedulingInput, gangs: Iterable[Gang]) -> SchedulingI
     return msgspec.structs.replace(inputs, pods=pods)
 
 
-def input_for_retry(inputs: SchedulingInput, left_out: Iterable[Gang]) -> SchedulingInput:
-    """Return the input without these gangs. A launch then counts against limits only as its cheapest instance type."""
-    return msgspec.structs.replace(without_gangs(inputs, left_out), restricts_fallbacks=True)
+def input_for_retry(inputs: SchedulingInput, *, excluded: Iterable[Gang]) -> SchedulingInput:
+    """Return the input without these gangs, and without fallback types that would use up more of the scarce limits."""
+    return msgspec.structs.replace(without_gangs(inputs, excluded), restricts_fallbacks=True)

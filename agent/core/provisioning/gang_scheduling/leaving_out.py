@@ -2,7 +2,10 @@
 
 A *gang* is a group of pods that must start together. It is *complete* if at least ``Gang.needed`` of its pods fit, and
 *contested* if it is incomplete only because capacity is scarce. It is *partial* if it already has some of its nodes
-(``Gang.claims``). ``ReasonsByGang`` has (NodePool name, reason) pairs, with "" for a reason that concerns no pool.
+(``Gang.claims``). A gang without nodes is *overtaking* if it would take capacity that a contested partial gang needs.
+By *rank*, partial gangs come first, then higher priorities, then smaller gangs.
+
+``ReasonsByGang`` has (NodePool name, reason) pairs, with "" for a reason that concerns no pool.
 """
 
 from collections.abc import Iterable, Sequence
@@ -25,6 +28,8 @@ from agent.model.resources import Resources
 
 _MAX_ESTIMATES: Final = 2
 """How often one decision estimates which incomplete gangs would fit. After that, all incomplete ones are left out."""
+_SHARE_KEPT_UNDER_RATE_LIMIT: Final = 0.75
+"""A margin for the estimate: launchesPerMinute counts nodes, and fewer pods are often packed onto smaller ones."""
 
 
 def leave_out_until_complete(
@@ -39,7 +44,7 @@ def leave_out_until_complete(
         likely_to_fit = _estimate_fitting_gangs(waiting, result) if estimates_left > 0 else set()
         estimates_left -= 1
         left_out |= {gang: reasons for gang, reasons in waiting.items() if gang not in likely_to_fit}
-        result = schedule_by_priority(input_for_retry(inputs, left_out))
+        result = schedule_by_priority(input_for_retry(inputs, excluded=left_out))
     return result, left_out
 
 
@@ -82,32 +87,40 @@ def _find_overtaking_gangs(gangs: Iterable[Gang], incomplete: ReasonsByGang, res
 def _estimate_fitting_gangs(waiting: ReasonsByGang, result: SchedulingResult) -> set[Gang]:
     """Estimate which waiting gangs would fit if the other ones were left out.
 
-    The capacity that ``result`` gave to all waiting gangs is handed out again, one whole gang at a time, in order
-    of rank.
+    The capacity that ``result`` gave to all waiting gangs is handed out again, one whole gang at a time, by rank.
+    Overtaking gangs take part, behind the partial ones. A gang that gets nothing here may still be retried alone.
     """
+    capacity = _placed_requests(waiting, result)
+    gangs = contested_gangs_by_rank(waiting)
+    if result.is_rate_limited:
+        # ``capacity`` is only this minute's. A gang that exceeds it may fit over several minutes, so it keeps its rank.
+        fitting = _first_gangs_that_fit(gangs, capacity)
+        kept_count = int(len(fitting) * _SHARE_KEPT_UNDER_RATE_LIMIT)  # a single gang is left to ``retries``
+        return set(fitting[:kept_count])
+
+    # Suppose that gangs which can never fit rank before a small one. Behind two of them, it gets a retry of its own.
+    # But ten would use up the ``MAX_RETRIES`` in every decision, so then they must not block it here.
+    if len(gangs) > MAX_RETRIES:
+        gangs = [gang for gang in gangs if _total_requests(gang).fits_in(capacity)]
+    return set(_first_gangs_that_fit(gangs, capacity))
+
+
+def _placed_requests(gangs: Iterable[Gang], result: SchedulingResult) -> Resources:
+    """Return the total requests of the gangs' pods that have a node in ``result``."""
     placed_keys = {placement.pod for placement in result.placements}
-    placed_requests = []
-    for gang in waiting:
-        placed_requests += [pod.requests for key, pod in gang.pods.items() if key in placed_keys]
-    total_capacity = Resources.total(placed_requests)
+    return Resources.total(pod.requests for gang in gangs for key, pod in gang.pods.items() if key in placed_keys)
 
-    contested_gangs = contested_gangs_by_rank(waiting)
-    is_rate_limited = result.next_at is not None  # the scheduler sets it only if launchesPerMinute blocked a launch
-    # Gangs that are too large for the limits would use up all retries, in every decision, and starve smaller ones.
-    skip_oversized = len(contested_gangs) > MAX_RETRIES and not is_rate_limited
 
-    fitting_gangs: list[Gang] = []
-    remaining_capacity = total_capacity
-    for gang in contested_gangs:
-        requests = Resources.total(pod.requests for pod in gang.pods.values())
-        if skip_oversized and not requests.fits_in(total_capacity):
-            continue
-        if not requests.fits_in(remaining_capacity):
+def _first_gangs_that_fit(ranked_gangs: Iterable[Gang], capacity: Resources) -> list[Gang]:
+    fitting = []
+    for gang in ranked_gangs:
+        requests = _total_requests(gang)
+        if not requests.fits_in(capacity):
             break  # the rest of the capacity must not go to a gang of lower rank
-        remaining_capacity -= requests
-        fitting_gangs.append(gang)
+        capacity -= requests
+        fitting.append(gang)
+    return fitting
 
-    if is_rate_limited:
-        # The launch rate counts nodes, and fewer pods are often packed onto smaller ones. So leave a margin of 25%.
-        fitting_gangs = fitting_gangs[: len(fitting_gangs) * 3 // 4]
-    return set(fitting_gangs)
+
+def _total_requests(gang: Gang) -> Resources:
+    return Resources.total(pod.requests for pod in gang.pods.values())
