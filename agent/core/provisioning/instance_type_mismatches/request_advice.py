@@ -18,7 +18,7 @@ from agent.core.provisioning.instance_type_mismatches.wording import (
 )
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.model import names
-from agent.model.ec2 import FILE_SYSTEM_PERCENT, SYSTEM_MEMORY_MIB
+from agent.model.ec2 import FILE_SYSTEM_PERCENT, SYSTEM_MEMORY_MIB, InstanceType
 from agent.model.kubernetes import NodePool
 from agent.model.quantity import format_amount, format_rounded
 from agent.model.resources import EPHEMERAL_STORAGE, INSTANCE_STORE, MEMORY, Resources
@@ -37,17 +37,22 @@ _GIB: Final = 1 << 30
 def advice_for_request(
     offerings: OfferingIndex, pool: NodePool, remaining: OfferingMask, resource_index: int, group: PodGroup
 ) -> str:
-    """Return advice for a pod that requests more of a resource than any of the ``remaining`` offerings has."""
+    """Return advice for a pod that requests more of a resource than any of the ``remaining`` offerings has.
+
+    For example: "these types have at most 1: request less, or allow larger types".
+    """
     resource = offerings.resources[resource_index]
     amount = offerings.to_vector(group.requests)[resource_index]
     class_offerings = ClassOfferings.of(offerings, pool)
     pool_requirement = class_offerings.requirement_against_request(resource_index, amount)
 
-    note = _reserved_memory_note(offerings, remaining, resource_index, amount) if resource == MEMORY else None
-    if offerings.max_free_capacity(remaining, resource_index) == 0 and note is None:
+    maximum = _describe_max_free(offerings, remaining, resource_index, group)
+    if resource == MEMORY and (short_type := _type_short_due_to_reserve(offerings, remaining, resource_index, amount)):
+        # Even if nothing is free, such a type does have memory, so the resource is not missing.
+        maximum += f", since {describe_reserved_memory(short_type)}"
+    elif offerings.max_free_capacity(remaining, resource_index) == 0:
         return _advice_for_missing_resource(class_offerings, resource_index, pool_requirement)
 
-    maximum = _describe_max_free(offerings, remaining, resource_index, group) + (note or "")
     if pool_requirement is not None:
         return _advice_to_relax_pool(pool_requirement, f"at most {maximum}")
     if resource == EPHEMERAL_STORAGE:
@@ -60,7 +65,10 @@ def advice_for_request(
 def advice_for_request_conflict(
     offerings: OfferingIndex, resource_index: int, other: Constraint, group: PodGroup
 ) -> str:
-    """Return advice for a pod whose request no instance type meets together with its ``other`` constraint."""
+    """Return advice for a pod whose request no instance type meets together with its ``other`` constraint.
+
+    For example: "types with team=a have at most 2: request less, or remove team=a".
+    """
     kind = classify_device_resource(offerings.resources[resource_index])
     if kind is DeviceResource.TOO_MANY:
         return _TOO_MANY_DEVICES_ADVICE
@@ -68,7 +76,8 @@ def advice_for_request_conflict(
         return f"types with {other.text} have no such devices: change the pod's ResourceClaim, or allow other types"
 
     maximum = _describe_max_free(offerings, other.mask, resource_index, group)
-    alternative = "" if describe_volume(group, other.key) else f", or remove {other.text}"
+    is_required_by_volume = bool(describe_volume(group, other.key))  # then the pod has no such constraint to remove
+    alternative = "" if is_required_by_volume else f", or remove {other.text}"
     return f"types with {other.text} have at most {maximum}: request less{alternative}"
 
 
@@ -81,6 +90,8 @@ def _advice_for_missing_resource(
     """
     resource = class_offerings.index.resources[resource_index]
     kind = classify_device_resource(resource)
+    # The pod never names these resources: Joinery derives them from its volumes and ResourceClaims (DRA). So the advice
+    # is about those, and comes before that for ``pool_requirement``, which says "request less".
     if resource == INSTANCE_STORE:
         return (
             "the pod's volume needs local NVMe disks (instance store) that its CSI driver supports: allow types such "
@@ -90,6 +101,9 @@ def _advice_for_missing_resource(
         return _TOO_MANY_DEVICES_ADVICE
     if kind in {DeviceResource.ALLOCATION, DeviceResource.DEVICE}:
         return "allow types that have such devices in the NodePool, or change the pod's ResourceClaim"
+
+    # The pod requests the others by name, also a DeviceClass. If only the pool is in the way, some type does have the
+    # resource, so this comes before the advice that none is known to.
     if pool_requirement is not None:
         return _advice_to_relax_pool(pool_requirement, "none")
     if kind is DeviceResource.DEVICE_CLASS:
@@ -112,20 +126,20 @@ def _advice_to_relax_pool(pool_requirement: str, amount_text: str) -> str:
     )
 
 
-def _reserved_memory_note(
+def _type_short_due_to_reserve(
     offerings: OfferingIndex, remaining: OfferingMask, memory_index: int, requested_bytes: int
-) -> str | None:
-    """Return ", since ..." if the pod would fit but for a large amount of reserved memory, or else None.
+) -> InstanceType | None:
+    """Return the type with the most free memory if the pod would fit it but for a large reserve, or else None.
 
-    Large means at least the default reserve, ``SYSTEM_MEMORY_MIB``. The type with the most free memory is tested.
+    Large means at least the default reserve, ``SYSTEM_MEMORY_MIB``.
     """
     max_free_bytes = offerings.max_free_capacity(remaining, memory_index)
-    largest = offerings.mask_fitting(offerings.to_vector(Resources(0, max_free_bytes))) & remaining
-    instance_type = offerings.by_price[lowest_bit(largest)].type
+    largest_mask = offerings.mask_fitting(offerings.to_vector(Resources(memory_bytes=max_free_bytes))) & remaining
+    cheapest_bit = lowest_bit(largest_mask)
+    instance_type = offerings.by_price[cheapest_bit].type
     missing_bytes = requested_bytes - max_free_bytes
-    if instance_type.overhead.memory_bytes < max(missing_bytes, SYSTEM_MEMORY_MIB * _MIB):
-        return None
-    return f", since {describe_reserved_memory(instance_type)}"
+    is_due_to_reserve = instance_type.overhead.memory_bytes >= max(missing_bytes, SYSTEM_MEMORY_MIB * _MIB)
+    return instance_type if is_due_to_reserve else None
 
 
 def _advice_for_storage(offerings: OfferingIndex, pool: NodePool, remaining: OfferingMask, requested_bytes: int) -> str:

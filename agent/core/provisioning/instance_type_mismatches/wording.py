@@ -31,12 +31,15 @@ class DeviceResource(Enum):
     TOO_MANY = auto()
     """An allocation with more devices than a ResourceClaim may have."""
     ALLOCATION = auto()
+    """Devices that meet the selectors and constraints of a ResourceClaim."""
     DEVICE = auto()
+    """Any devices of one driver."""
     DEVICE_CLASS = auto()
+    """The extended resource by which a pod asks for the devices of a DeviceClass."""
 
 
 def classify_device_resource(resource: str) -> DeviceResource | None:
-    if resource.startswith(ALLOCATION_RESOURCE_PREFIX):
+    if resource.startswith(ALLOCATION_RESOURCE_PREFIX):  # ``TOO_MANY_DEVICES_PREFIX`` starts with it too
         return DeviceResource.TOO_MANY if resource.startswith(TOO_MANY_DEVICES_PREFIX) else DeviceResource.ALLOCATION
     if resource.startswith(DEVICE_RESOURCE_PREFIX):
         return DeviceResource.DEVICE
