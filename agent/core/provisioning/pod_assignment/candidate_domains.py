@@ -1,4 +1,7 @@
-"""Finds the topology domains in which a group of identical pods could get an existing or a new node.
+"""The state of one group of identical pods while they are placed: its ``GroupTurn`` and its ``CandidateDomain`` list.
+
+``candidate_domains`` finds the topology domains in which the group could get an existing or a new node. The caller
+chooses among them, and records the pods that are to get new nodes in one domain in an *assignment*.
 
 * A *domain* has one label value for each topology key that matters to the group, such as ``("us-east-1a",)``. A group
   without such keys has the single domain ``()``.
@@ -9,7 +12,6 @@
 * An affinity is *waived* while it matches the pod itself and no placed pod, so that the first such pod can go anywhere.
 """
 
-from collections.abc import Collection
 from itertools import islice
 
 import msgspec
@@ -19,9 +21,10 @@ from agent.core.provisioning.topology_domains.finder import DomainFinder, Domain
 from agent.core.provisioning.topology_domains.spread_filters import FutureNodes
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.existing_nodes.node import ExistingNode
-from agent.core.scheduling.hostname_constraints import EMPTY_HOST, NO_HOST_RULE, HostRule
+from agent.core.scheduling.hostname_constraints import EMPTY_HOST, NO_HOST_RULE, HostRule, without_affinity
 from agent.core.scheduling.node_list import NodeList
 from agent.core.scheduling.topology.rules import NodeDomains, TopologyRules
+from agent.core.scheduling.topology.tables import TableEntry
 
 
 class CandidateDomain(msgspec.Struct):
@@ -58,20 +61,21 @@ class GroupTurn(msgspec.Struct):
     group_index: int
     level: int
     group: PodGroup
-    rules: TopologyRules
+    topology_rules: TopologyRules
+    """The spreads and (anti-)affinities across domains at this level. ``host_rule`` has those within a node."""
     host_rule: HostRule
-    domains: DomainFinder
+    domain_finder: DomainFinder
     assignments: list[PodsForNewNodes]
     """The assignments of all groups so far. This turn appends its own."""
 
     @classmethod
     def of(
-        cls, placer: PodPlacer, group_index: int, level: int, domains: DomainFinder, assignments: list[PodsForNewNodes]
+        cls, placer: PodPlacer, group_index: int, level: int, finder: DomainFinder, assignments: list[PodsForNewNodes]
     ) -> GroupTurn:
         """Return the turn of this group at this level."""
         group = placer.groups[group_index]
         rules = placer.topology_rules(group_index, level)
-        return cls(placer, group_index, level, group, rules, group.host_rules[level], domains, assignments)
+        return cls(placer, group_index, level, group, rules, group.host_rules[level], finder, assignments)
 
     @property
     def waiting_count(self) -> int:
@@ -85,7 +89,7 @@ class GroupTurn(msgspec.Struct):
         """
         host_rule = self.host_rule
         if host_rule.affinity_selectors:
-            met_selectors = set(self.rules.waived_selectors())
+            met_selectors = set(self.topology_rules.waived_selectors())
             for assignment in self.assignments:
                 met_selectors.update(assignment.host_rule.matching_selectors)
             if not met_selectors.issuperset(host_rule.affinity_selectors):
@@ -98,36 +102,44 @@ class GroupTurn(msgspec.Struct):
         if domain.assignment is None:
             offerings = domain.offerings
             assert offerings is not None
-            future_nodes = FutureNodes(self.domains.offering_indexes)
-            counters = self.rules.entries(
-                domain.values, lambda spread: future_nodes.passes_filter(offerings, spread.filter)
-            )
+            counters = self._counters_of_new_node(domain.values, offerings)
             domain.assignment = PodsForNewNodes(
                 self.group_index, self.level, offerings, domain.values, self.host_rule, counters
             )
             self.assignments.append(domain.assignment)
         return domain.assignment
 
+    def _counters_of_new_node(self, values: NodeDomains, offerings: DomainOfferings) -> tuple[TableEntry, ...]:
+        """Return the per-domain pod counts of spreads and affinities that a pod on a new node here would add to.
 
-def reachable_domains(placer: PodPlacer, group_index: int, level: int, domains: DomainFinder) -> list[NodeDomains]:
+        A spread counts only the nodes that pass its filter on labels and taints. A new node is judged by its offerings.
+        """
+        new_nodes = FutureNodes(self.domain_finder.offering_indexes)
+        return self.topology_rules.entries(values, lambda spread: new_nodes.passes_filter(offerings, spread.filter))
+
+
+def reachable_domains(placer: PodPlacer, group_index: int, level: int, finder: DomainFinder) -> list[NodeDomains]:
     """Return the domains in which a pod of the group could get a node, if it had no topology rules."""
-    return [domain.values for domain in candidate_domains(GroupTurn.of(placer, group_index, level, domains, []))]
+    return [domain.values for domain in candidate_domains(GroupTurn.of(placer, group_index, level, finder, []))]
 
 
 def candidate_domains(turn: GroupTurn) -> list[CandidateDomain]:
     """Return the domains in which a pod of the group could get an existing or a new node."""
-    topology_keys = turn.rules.keys
+    topology_keys = turn.topology_rules.keys
     candidates: dict[NodeDomains, CandidateDomain] = {}
-    for values, nodes in turn.placer.suitable_nodes(turn.group.rules, turn.level, topology_keys).items():
+    pod_constraints = turn.group.rules  # of which only the node affinity and the tolerations matter here
+    for values, nodes in turn.placer.suitable_nodes(pod_constraints, turn.level, topology_keys).items():
         nodes_with_capacity = _first_nodes_with_capacity(turn, nodes)
         if nodes_with_capacity:
+            # Nodes come in order of preference, initialized ones first. Reversed, the best is on top of the stack.
             candidates[values] = CandidateDomain(topology_keys, values, nodes_with_capacity[::-1])
     if not turn.allows_new_node():
         return list(candidates.values())
 
+    # An attempt has failed if the group was assigned there before, and bin packing found no node for its pods.
     failed = turn.placer.failed_attempts
     # The highest NodePool weight comes first, so each domain gets the offerings of the highest one that has any there.
-    for offerings_by_domain in turn.domains.launchable_for(turn.group, turn.level, topology_keys):
+    for offerings_by_domain in turn.domain_finder.launchable_for(turn.group, turn.level, topology_keys):
         for values, offerings in offerings_by_domain.items():
             if failed and Attempt(turn.group_index, turn.level, offerings.weight_rank, values) in failed:
                 continue
@@ -148,7 +160,8 @@ def _first_nodes_with_capacity(turn: GroupTurn, nodes: NodeList) -> list[Existin
     nodes_needed = turn.waiting_count
     if host_rule is NO_HOST_RULE:
         return list(islice(nodes_with_capacity, nodes_needed))
-    if host_rule.affinity_selectors or group.levels[turn.level].affinity:
+    has_pod_affinity = host_rule.affinity_selectors or group.levels[turn.level].affinity  # by node, or by any key
+    if has_pod_affinity:
         return list(nodes_with_capacity)  # pods that must be together compare all nodes
 
     first_nodes = []
@@ -158,11 +171,3 @@ def _first_nodes_with_capacity(turn: GroupTurn, nodes: NodeList) -> list[Existin
         if nodes_needed <= 0:
             break
     return first_nodes
-
-
-def without_affinity(host_rule: HostRule, selectors: Collection[int]) -> HostRule:
-    """Return the host rule without its affinity to these selectors."""
-    if not selectors or not host_rule.affinity_selectors:
-        return host_rule
-    remaining = tuple(selector for selector in host_rule.affinity_selectors if selector not in selectors)
-    return msgspec.structs.replace(host_rule, affinity_selectors=remaining)

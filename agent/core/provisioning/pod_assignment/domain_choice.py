@@ -9,15 +9,11 @@
 from collections.abc import Sequence
 from functools import partial
 
-from agent.core.provisioning.pod_assignment.candidate_domains import (
-    CandidateDomain,
-    GroupTurn,
-    candidate_domains,
-    without_affinity,
-)
+from agent.core.provisioning.pod_assignment.candidate_domains import CandidateDomain, GroupTurn, candidate_domains
 from agent.core.provisioning.pod_assignment.placer import PodPlacer, PodsForNewNodes
 from agent.core.provisioning.pod_assignment.self_affinity import place_on_one_node, with_affinity_capacities
 from agent.core.provisioning.topology_domains.finder import DomainFinder
+from agent.core.scheduling.hostname_constraints import without_affinity
 
 
 def place_group(
@@ -32,7 +28,7 @@ def place_group(
     candidates = candidate_domains(turn)
     if not candidates:
         return
-    if waived := turn.rules.waived_selectors():
+    if waived := turn.topology_rules.waived_selectors():
         candidates = with_affinity_capacities(turn, candidates, waived)
         must_share_node = not waived.isdisjoint(turn.host_rule.affinity_selectors)
         if must_share_node:
@@ -43,7 +39,7 @@ def place_group(
 def _place_in_best_domains(turn: GroupTurn, candidates: Sequence[CandidateDomain]) -> None:
     """Place waiting pods until no domain can take one. Each pass of the loop places at least one pod."""
     placer = turn.placer
-    rules = turn.rules
+    rules = turn.topology_rules
     while placer.waiting[turn.group_index]:
         thresholds = rules.thresholds()
         waived = thresholds.waived_selectors
@@ -69,7 +65,7 @@ def _place_in_best_domains(turn: GroupTurn, candidates: Sequence[CandidateDomain
 
 def _rank(turn: GroupTurn, domain: CandidateDomain) -> tuple[object, ...]:
     """Return the criteria for choosing a domain, in order of importance. Lower is better."""
-    broken_spreads, matching_pods = turn.rules.crowding(domain.values)
+    broken_spreads, matching_pods = turn.topology_rules.crowding(domain.values)
     if domain.nodes or domain.offerings is None:
         source_rank = 0
         term_index = 0

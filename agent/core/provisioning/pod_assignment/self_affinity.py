@@ -12,14 +12,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.core.provisioning.pod_assignment.candidate_domains import (
-    CandidateDomain,
-    GroupTurn,
-    candidate_domains,
-    without_affinity,
-)
+from agent.core.provisioning.pod_assignment.candidate_domains import CandidateDomain, GroupTurn, candidate_domains
 from agent.core.scheduling.existing_nodes.node import ExistingNode
-from agent.core.scheduling.hostname_constraints import EMPTY_HOST, NO_HOST_RULE, HostRule
+from agent.core.scheduling.hostname_constraints import EMPTY_HOST, NO_HOST_RULE, HostRule, without_affinity
 from agent.core.scheduling.topology.rules import NodeDomains, TopologyRules
 from agent.core.scheduling.topology.tables import TableEntry, add_to_counts
 
@@ -50,7 +45,7 @@ def with_affinity_capacities(
         required_affinities = placer.groups[group_index].levels[last_level].affinity
         if not keys or not any(affinity.selector in waived for affinity in required_affinities):
             continue
-        member = GroupTurn.of(placer, group_index, last_level, turn.domains, [])
+        member = GroupTurn.of(placer, group_index, last_level, turn.domain_finder, [])
         capacities = [(other, _pod_capacity(member, other)) for other in candidate_domains(member)]
         for index, domain in enumerate(candidates):
             capacity_here = sum(capacity for other, capacity in capacities if domain.overlaps(other))
@@ -71,7 +66,7 @@ def _pod_capacity(turn: GroupTurn, domain: CandidateDomain) -> int:
 
 def place_on_one_node(turn: GroupTurn, candidates: list[CandidateDomain]) -> list[CandidateDomain]:
     """Place as many of the group's pods as possible on one node, and return the candidates for the others."""
-    rules = turn.rules
+    rules = turn.topology_rules
     host_rule = without_affinity(turn.host_rule, rules.waived_selectors())
     options = _shared_node_options(turn, host_rule, candidates)
     if not options:
@@ -97,7 +92,7 @@ def _shared_node_options(
 ) -> list[_SharedNodeOption]:
     """Return the nodes that can take at least one of the group's pods, existing or new."""
     group = turn.group
-    rules = turn.rules
+    rules = turn.topology_rules
     thresholds = rules.thresholds()
     waiting_count = turn.waiting_count
 
@@ -109,7 +104,7 @@ def _shared_node_options(
             options.append(_SharedNodeOption(node.count_fitting(group, host_rule, waiting_count), domain, node))
         if domain.offerings is not None:
             allowed_by_rule = EMPTY_HOST.count_fitting(host_rule, waiting_count)
-            pod_count = turn.domains.pods_per_node(domain.offerings, group, allowed_by_rule)
+            pod_count = turn.domain_finder.pods_per_node(domain.offerings, group, allowed_by_rule)
             options.append(_SharedNodeOption(pod_count, domain))
     return [option for option in options if option.pod_count]
 
