@@ -3,6 +3,9 @@
 A *bake* makes an AMI from a *builder* instance that boots the class's own AMI, the *base image*. It is *open* until it
 has given an image or failed. A *test node* then boots that image. The ``_plan`` functions add their launches and wake
 times to the ``BakingCycle``, and return a *status*: the reason and message for the class's condition Baked.
+
+A bake's ID starts with that of its *recipe*: a digest of the base image and the builder's script (the *base part*), and
+one of the container images to pull.
 """
 
 from datetime import timedelta

@@ -21,8 +21,8 @@ _DEFAULT_BUILDER_VCPUS: Final = 2
 def why_quota_is_tight(cluster: ClusterState, node_class: ClassName, instance_type: str, capacity_type: str) -> str:
     """Return a message if one more such instance would leave pods fewer than ``_SPARE_VCPUS`` of EC2's quota.
 
-    Return "" if it would not, or if the quota is not known. Only the cluster's own instances are counted. If others
-    fill the quota, the bake ends when EC2 rejects the launch of a node.
+    Return "" if it would not, or if the quota is not known. Only the cluster's own instances are counted. If foreign
+    instances fill the quota, EC2 rejects the launch of a node, and ``progress`` then cancels the bake.
     """
     baking = cluster.snapshot.baking
     group = quota_group(instance_type, capacity_type)

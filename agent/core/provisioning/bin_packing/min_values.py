@@ -62,6 +62,7 @@ class MinValues(msgspec.Struct, frozen=True):
         self, candidates: OfferingMask, first_pod_mask: OfferingMask, minimums: Sequence[tuple[str, int]]
     ) -> OfferingMask:
         """Return a part of one template's ``candidates`` that one launch can list and that meets minValues, or 0."""
+        # EC2 may launch any listed type in any listed zone, even where a DaemonSet leaves too little for the pods.
         # The first option keeps the cheapest offering, but may be limited to one zone. The second keeps all zones.
         options = (
             narrow_to_one_launch(self.offerings, candidates),

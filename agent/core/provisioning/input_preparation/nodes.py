@@ -37,7 +37,7 @@ def nodes_unusable_for_provisioning(cluster: ClusterState, *, is_rescheduling: b
     If running pods are being rescheduled, the nodes that have lost their pod network are included too.
     """
     node_names = _unreachable_nodes(cluster.snapshot) | crowded_nodes(cluster)
-    # If these were always excluded, each restart of a CNI pod would launch a node for the headroom on its node.
+    # Otherwise such nodes stay usable, or each restart of a CNI pod would launch a node to replace spare capacity.
     if is_rescheduling:
         node_names |= _nodes_that_lost_their_network(cluster)
     return node_names

@@ -39,7 +39,7 @@ def explain_no_types(offerings: OfferingIndex, pool_name: PoolName) -> str:
 
     class_offerings = ClassOfferings.of(offerings, template.pool)
     chain = [describe_type_count(len(template.types))]
-    remaining = class_offerings.index.mask_where(lambda _: True)
+    remaining = class_offerings.index.mask_where(lambda _: True)  # an index holds only what can be launched now
     available_count = class_offerings.index.count_types(remaining)
     if available_count < len(template.types):
         chain.append(f"{available_count} that can be launched")

@@ -53,9 +53,9 @@ def advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: Const
     if advice := advice_for_missing_reservation(class_offerings, key, pod_requirements):
         return advice
 
-    if (excluding := class_offerings.requirement_against_label(key, values)) is not None:
+    if (pool_requirement_text := class_offerings.requirement_against_label(key, values)) is not None:
         return (
-            f"no type matches both this requirement of the pod and the NodePool's {excluding}; remove this "
+            f"no type matches both this requirement of the pod and the NodePool's {pool_requirement_text}; remove this "
             "requirement from the pod, or relax the NodePool's requirements"
         )
 

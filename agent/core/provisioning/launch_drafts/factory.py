@@ -94,10 +94,12 @@ class LaunchFactory:
             pod_annotations[names.BOOKED_FOR] = request_name
             purpose = f"{pluralize(len(pods), 'pod')} of ProvisioningRequest {request_name}"
 
+        # A NodeClaim may request only what its node will report, which excludes volume attachments, for example.
+        node_requests = without_internal_resources(daemon_requests + requests)
         draft = msgspec.structs.replace(
             shared_draft,
             name=_claim_name(self.inputs.seed, shared_draft.pool, launch_id),
-            requests=_with_all_efa_adapters(without_internal_resources(daemon_requests + requests), instance_types),
+            requests=_with_all_efa_adapters(node_requests, instance_types),
             annotations=shared_draft.annotations | pod_annotations,
         )
         return Launch(
@@ -183,7 +185,7 @@ def _claim_name(seed: str, pool: PoolName, launch_id: int) -> ClaimName:
 
 
 def _with_all_efa_adapters(requests: Resources, instance_types: Sequence[InstanceType]) -> Resources:
-    """If pods claim EFA adapters through DRA, raise that request to the most that all of these types can have.
+    """If pods claim EFA adapters through DRA, raise that request to what the type with the fewest has.
 
     An instance gets only as many adapters as its NodeClaim requests.
     """

@@ -46,6 +46,7 @@ def narrow_to_offerings(requirements: Requirements, offerings: OfferingIndex, ma
             if members := offerings.label_values(mask, key):
                 listed_values[key] = members
     if any(requirement.key == names.TENANCY for requirement in planned.requirements):
+        # A launch has one launch template, and so one tenancy.
         listed_values[names.TENANCY] = frozenset({planned.tenancy})
 
     for key, members in listed_values.items():
