@@ -12,6 +12,7 @@ Read the modules in this order:
 * ``cheapest_nodes`` is the entry point. It solves small problems exactly, and compares heuristics for large ones.
 * ``greedy_heuristic`` is the main heuristic. It packs the pods in the order that ``batches`` gives, and tries
   the instance types that ``trial_types`` chooses. ``even_filling`` fills each node, and ``strategies`` values it.
+  ``tightest_cap`` finds how many nodes anti-affinity forces.
 * ``linear_program`` computes a price for each resource, which guides that heuristic.
 * ``lower_bound`` uses such prices to prove how far a result can be from the optimum.
 """

@@ -163,7 +163,7 @@ class NodeFiller(msgspec.Struct, frozen=True):
         return None
 
     def _first_fitting_offset(self, node: NodeBeingFilled, demand_indexes: list[int]) -> int | None:
-        """Return where in the list the first demand is that may fit. This is the hottest loop, so it calls no helper."""
+        """Return where in the list the first demand is that may fit. As the hottest loop, it calls no helper."""
         demands = self.problem.demands
         rule_numbers = self.problem.host_rule_numbers
         for offset, index in enumerate(demand_indexes):

@@ -163,7 +163,7 @@ class _BatchPacker(NamedTuple):
         return list(islice(candidates, self.first_pod_choices))
 
     def _refresh_plan(self, plan: _FillingPlan | None) -> _FillingPlan:
-        """Return the plan for the next node: a new one if it is due, or else this one, with new prices if they matter."""
+        """Return the plan for the next node: a new one if it is due, or this one, with new prices if they matter."""
         total_requests = self.unplaced.total_requests
         start_types = plan.prices.type_indexes if plan else ()
         if plan is None or plan.is_outdated(total_requests):
