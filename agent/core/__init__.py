@@ -8,7 +8,7 @@ Start with ``decide``, which calls most of the subpackages. ARCHITECTURE.md says
 modules here are:
 
 * ``backoff_updates``, ``existing_nodes``, ``node_steps``, ``cluster_warnings``, ``planned_deletions``,
-  ``drains_in_progress`` and ``plan_assembly``: steps of ``decide``.
+  ``drains_in_progress``, ``action_assembly`` and ``plan_assembly``: steps of ``decide``.
 * ``exception_barrier``: keeps a bug in one part of a decision from stopping the other parts.
 * ``in_process_state``: what the daemon remembers between cycles, and loses when it restarts.
 * ``state_in_configmap``: what has to survive a restart.
