@@ -1,18 +1,19 @@
 """Maintains the *stored state*: what has to survive a restart of the daemon, and is therefore kept in a ConfigMap.
 
-It has back-offs, offerings that are *at risk* because EC2 has recommended a rebalance, recent evictions, and the
-orphans that await a user's decision. (An orphan is an instance that Joinery launched, but that has no NodeClaim.) Names
-that are saved, such as that of the action ``WriteHolds``, call this state "holds".
+``StoredState`` has back-offs, offerings that are at risk of interruption, recent moves of pods, replica counts from
+before drains, and the *orphans* (instances without a NodeClaim) that await a user's decision. A new field needs a line
+in ``_is_worth_writing`` and in ``plan_state_write``. The workloads' peak memory usage is saved by the same action,
+``WriteHolds``. ("Holds" is the stored state's name in saved data.)
 
 A write takes time and can fail, so a change passes through three steps:
 
-1. A decision computes the next state. If that differs enough (see ``state_to_write``), it is kept in
-   ``InProcessState.state_being_stored``.
-2. The daemon calls ``plan_state_write``, and carries out the action that it returns.
+1. Each decision computes ``Plan.stored``. It sets ``InProcessState.state_being_stored`` to that same value if a write
+   is needed, and otherwise to None. So the first decision that sees the change in the ConfigMap clears it.
+2. The daemon calls ``plan_state_write`` for each plan, and carries out the action that it returns.
 3. Until the ConfigMap shows the change, ``with_unwritten_state`` lets later decisions see it anyway.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final
 
 import msgspec
@@ -28,6 +29,9 @@ from agent.model.reasons import Reason
 
 STORED_STATE_BUSY_NAME: Final = "holds"
 """The name under which the stored state appears in ``Snapshot.busy`` while it is being written."""
+
+_KEEP_STORED_PEAKS: Final = ""
+_CLEAR_STORED_PEAKS: Final = "{}"
 
 
 def with_unwritten_state(snapshot: Snapshot) -> Snapshot:
@@ -46,7 +50,7 @@ def must_store_orphans_first(snapshot: Snapshot, desired: StoredState) -> bool:
     new_orphans = set(desired.orphans_awaiting_user) - set(snapshot.configmap.stored.orphans_awaiting_user)
     if not new_orphans:
         return False
-    last_attempt = snapshot.in_process_state.state_being_stored
+    last_attempt = snapshot.in_process_state.state_being_stored  # what the previous plan asked the daemon to write
     if last_attempt is None or not new_orphans.issubset(last_attempt.orphans_awaiting_user):
         return True  # No write has included them yet.
     is_write_in_progress = STORED_STATE_BUSY_NAME in snapshot.busy
@@ -54,26 +58,37 @@ def must_store_orphans_first(snapshot: Snapshot, desired: StoredState) -> bool:
 
 
 def state_to_write(in_configmap: StoredState, desired: StoredState) -> StoredState | None:
-    """Return ``desired`` if it differs from the ConfigMap in more than the removal of expired entries, else None."""
-    return None if _with_expired_entries(desired, in_configmap) == in_configmap else desired
+    """Return ``desired`` if the ConfigMap needs a write, else None."""
+    return desired if _is_worth_writing(in_configmap, desired) else None
 
 
-def _with_expired_entries(desired: StoredState, earlier: StoredState) -> StoredState:
-    """Return ``desired`` plus the earlier entries whose removal is not worth a write. Other fields stay as desired."""
-    # A failing pool's record never expires. If its removal were not written, the record would apply again once the node
-    # that proved the pool healthy is gone.
-    expiring_backoffs = {
-        key: backoff
-        for key, backoff in earlier.backoffs.items()
-        if kind_of(key, backoff) is not BackoffKind.FAILING_POOL
-    }
-    return replace(
-        desired,
-        backoffs=expiring_backoffs | desired.backoffs,
-        at_risk=(*earlier.at_risk, *set(desired.at_risk).difference(earlier.at_risk)),
-        recent_moves=earlier.recent_moves | desired.recent_moves,
-        replicas_before_drain=earlier.replicas_before_drain | desired.replicas_before_drain,
+def _is_worth_writing(in_configmap: StoredState, desired: StoredState) -> bool:
+    """Return whether an entry is new or has changed, or one that never expires was removed.
+
+    Any other removal is taken for an expiry, and is saved only with the next write. Until then, decisions still see the
+    entry. A removal that must take effect at once needs its own test here, as for failing pools.
+    """
+    return (
+        desired.orphans_awaiting_user != in_configmap.orphans_awaiting_user
+        or _has_new_or_changed(in_configmap.backoffs, desired.backoffs)
+        or _has_pool_recovered(in_configmap, desired)
+        or not set(desired.at_risk).issubset(in_configmap.at_risk)
+        or _has_new_or_changed(in_configmap.recent_moves, desired.recent_moves)
+        or _has_new_or_changed(in_configmap.replicas_before_drain, desired.replicas_before_drain)
     )
+
+
+def _has_new_or_changed[K, V](earlier: Mapping[K, V], desired: Mapping[K, V]) -> bool:
+    return any(earlier.get(key) != value for key, value in desired.items())
+
+
+def _has_pool_recovered(in_configmap: StoredState, desired: StoredState) -> bool:
+    """Return whether a failing pool's record was removed.
+
+    Left in the ConfigMap, it would apply again once the node that proved the pool healthy is gone.
+    """
+    removed_keys = in_configmap.backoffs.keys() - desired.backoffs.keys()
+    return any(kind_of(key, in_configmap.backoffs[key]) is BackoffKind.FAILING_POOL for key in removed_keys)
 
 
 def plan_state_write(plan: Plan) -> tuple[WriteHolds, ...]:
@@ -84,10 +99,9 @@ def plan_state_write(plan: Plan) -> tuple[WriteHolds, ...]:
     if plan.in_process_state.state_being_stored is None and not plan.in_process_state.is_peak_memory_unwritten:
         return ()
 
-    # For the peaks, "" leaves the stored value unchanged, and "{}" clears it.
-    peaks = ""
+    peaks = _KEEP_STORED_PEAKS
     if plan.in_process_state.is_peak_memory_unwritten:
-        peaks = _to_json(peaks_to_store(plan.in_process_state.peak_memory)) or "{}"
+        peaks = _to_json(peaks_to_store(plan.in_process_state.peak_memory)) or _CLEAR_STORED_PEAKS
     action = WriteHolds(
         reason=Reason("StatusChanged", "the stored back-offs or pending decisions have changed"),
         instances=plan.stored.orphans_awaiting_user,
@@ -101,5 +115,5 @@ def plan_state_write(plan: Plan) -> tuple[WriteHolds, ...]:
 
 
 def _to_json(entries: Collection[object]) -> str:
-    """Return the entries as JSON, or "" if there are none."""
+    """Return the entries as JSON, or "" if there are none. For all but the peaks, "" clears the stored value."""
     return msgspec.json.encode(entries).decode() if entries else ""
