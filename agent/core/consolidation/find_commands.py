@@ -7,8 +7,8 @@ An *objection* says why nodes cannot be consolidated. A *rejection* is an object
 did find: validation would refuse it, or the CPU credits of burstable (T) instances would use up its saving.
 """
 
-from collections.abc import Collection, Iterable, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Collection, Sequence
+from typing import Final
 
 import msgspec
 
@@ -49,11 +49,14 @@ class NothingFound(msgspec.Struct, frozen=True):
 class ConsolidationSearch(msgspec.Struct, frozen=True):
     """A search for nodes to consolidate. It keeps no state between calls."""
 
-    given: SearchInput
+    unrestricted: SearchInput
+    """The candidates with their pods as they are. A ``SearchSpace`` has the same nodes, with restricted pods."""
     budgets: BudgetTracker
+    """Limits the size of a set. One node always fits: a pool whose budget is used up has no candidates."""
     find_replacement: ReplacementFinder
     """Runs the scheduler."""
-    validation_objection: ValidationCheck
+    find_validation_objection: ValidationCheck
+    """Predicts whether validation would refuse a replacement in a later cycle."""
 
     def find_command(self) -> ConsolidationCommand | NothingFound:
         """Return the nodes to remove now and their replacement, if any consolidation is worthwhile.
@@ -61,81 +64,85 @@ class ConsolidationSearch(msgspec.Struct, frozen=True):
         Raises:
             PlanInvalid: The final check found that the replacement is not cheaper, which is a bug.
         """
-        restrictions = PodRestrictions(self.given.cluster, self.given.candidates)
-        return self._search(SearchSpace(self.given, restrictions), self.validation_objection)
+        restrictions = PodRestrictions(self.unrestricted.cluster, self.unrestricted.candidates)
+        return self._search(SearchSpace(self.unrestricted, restrictions), self.find_validation_objection)
 
     def command_without_restrictions(self) -> ConsolidationCommand | None:
         """Return what could be consolidated if preferences and replicas did not matter, to show what they cost."""
-        result = self._search(SearchSpace(self.given, restrictions=None), validation_objection=None)
+        result = self._search(SearchSpace(self.unrestricted, restrictions=None), find_validation_objection=None)
         return result if isinstance(result, ConsolidationCommand) else None
 
     def _search(
-        self, space: SearchSpace, validation_objection: ValidationCheck | None
+        self, space: SearchSpace, find_validation_objection: ValidationCheck | None
     ) -> ConsolidationCommand | NothingFound:
         planner = ReplacementPlanner(
-            cluster=self.given.cluster,
-            savings=space.savings,
+            cluster=self.unrestricted.cluster,
+            savings=space.savings_policy,
             find_replacement=self.find_replacement,
-            validation_objection=validation_objection,
-            original_candidates={candidate.claim.name: candidate for candidate in self.given.candidates},
+            find_validation_objection=find_validation_objection,
+            original_candidates={candidate.claim.name: candidate for candidate in self.unrestricted.candidates},
         )
         trials = _Trials(planner, space.excluded_targets)
         set_search = NodeSetSearch(
             space.candidates,
             space.estimates,
-            space.savings,
+            space.savings_policy,
             allowed_disruptions=lambda pool: self.budgets.allowed(pool, "Underutilized").nodes,
             find_drainable_nodes=lambda: space.drainable_nodes,
-            plan=trials.plan,
+            plan=trials.plan_and_record,
         )
         # One irreplaceable node can spoil a whole set, so single nodes are the fallback.
         result = set_search.find_command() or _try_single_nodes(space, trials)
         if isinstance(result, ConsolidationCommand):
-            check_replacements_cheaper(self.given.cluster, total_price(result.to_remove), result.replacement.launches)
+            check_replacements_cheaper(
+                self.unrestricted.cluster, total_price(result.to_remove), result.replacement.launches
+            )
         return result
 
 
-class _Rejection(NamedTuple):
-    claim: ClaimName
-    objection: Objection
+class _Trials:
+    """Plans the replacements of one search, and records the rejections of nodes that were tried alone.
 
+    These also come from the search for sets, which halves a set until one node is left.
+    """
 
-class _Trials(msgspec.Struct, frozen=True):
-    """Plans the replacements of one search, and keeps the rejections of single nodes."""
+    def __init__(self, planner: ReplacementPlanner, always_excluded: frozenset[str]) -> None:
+        self._planner = planner
+        self._always_excluded = always_excluded
+        """The names of the nodes that take no pods in any trial."""
+        self._rejections: list[tuple[ClaimName, Objection]] = []
 
-    planner: ReplacementPlanner
-    always_excluded: frozenset[str]
-    rejections: list[_Rejection] = msgspec.field(default_factory=list)
-
-    def plan(
+    def plan_and_record(
         self, to_remove: Sequence[Candidate], *, may_launch: bool, excluded_targets: Collection[str]
     ) -> PlanOutcome:
-        all_excluded = self.always_excluded.union(excluded_targets)
-        outcome = self.planner.plan(to_remove, may_launch=may_launch, excluded_targets=all_excluded)
-        is_single_node = len(to_remove) == 1
-        if is_single_node and isinstance(outcome, Objection) and outcome.cause is not ObjectionCause.NO_REPLACEMENT:
-            self.rejections.append(_Rejection(to_remove[0].claim.name, outcome))
+        all_excluded = self._always_excluded.union(excluded_targets)
+        outcome = self._planner.plan(to_remove, may_launch=may_launch, excluded_targets=all_excluded)
+        if len(to_remove) == 1 and isinstance(outcome, Objection) and outcome.is_rejection:
+            self._rejections.append((to_remove[0].claim.name, outcome))
         return outcome
+
+    def rejected_claims(self) -> set[ClaimName]:
+        return {claim for claim, _ in self._rejections}
+
+    def cpu_credit_messages(self) -> dict[ClaimName, str]:
+        """Return the messages of the rejections for CPU credits, which estimates by list price cannot explain."""
+        messages = {}
+        for claim, objection in self._rejections:
+            # After a failed validation, the planner retries with new nodes only. That retry has the last word.
+            last_objection = objection.retry_objection or objection
+            if last_objection.cause is ObjectionCause.CPU_CREDITS:
+                messages[claim] = last_objection.message
+        return messages
 
 
 def _try_single_nodes(space: SearchSpace, trials: _Trials) -> ConsolidationCommand | NothingFound:
-    objections = _cpu_credit_objections(trials.rejections)  # from the search for sets
+    messages: dict[ClaimName, str] = {}
     for candidate in _single_nodes_in_order(space)[:MAX_SINGLE_NODE_TRIES]:
-        outcome = trials.plan((candidate,), may_launch=True, excluded_targets=())
+        outcome = trials.plan_and_record((candidate,), may_launch=True, excluded_targets=())
         if isinstance(outcome, ConsolidationCommand):
             return outcome
-        objections[candidate.claim.name] = outcome.message
-    return NothingFound(space, {rejection.claim for rejection in trials.rejections}, objections)
-
-
-def _cpu_credit_objections(rejections: Iterable[_Rejection]) -> dict[ClaimName, str]:
-    """Return the messages for the nodes whose replacement failed in the end because of CPU credits."""
-    messages = {}
-    for claim, objection in rejections:
-        last_objection = objection.retry_objection or objection
-        if last_objection.cause is ObjectionCause.CPU_CREDITS:
-            messages[claim] = last_objection.message
-    return messages
+        messages[candidate.claim.name] = outcome.message
+    return NothingFound(space, trials.rejected_claims(), objections=trials.cpu_credit_messages() | messages)
 
 
 def _single_nodes_in_order(space: SearchSpace) -> list[Candidate]:

@@ -27,6 +27,11 @@ class Objection(msgspec.Struct, frozen=True):
     retry_objection: Objection | None = None
     """For the cause ``VALIDATION``: why the retry on new nodes found no replacement, if that is what happened."""
 
+    @property
+    def is_rejection(self) -> bool:
+        """Whether the scheduler did find a replacement, which a later check has turned down."""
+        return self.cause in {ObjectionCause.CPU_CREDITS, ObjectionCause.VALIDATION}
+
 
 class NotWorthwhile(msgspec.Struct, frozen=True):
     """A cheaper replacement that ``SavingsPolicy`` turns down. It serves only for comparison with other attempts."""

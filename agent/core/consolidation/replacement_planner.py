@@ -45,7 +45,7 @@ class ReplacementPlanner(msgspec.Struct, frozen=True):
     cluster: ClusterState
     savings: SavingsPolicy
     find_replacement: ReplacementFinder
-    validation_objection: ValidationCheck | None
+    find_validation_objection: ValidationCheck | None
     """None if the replacements will not be carried out, and so need no validation."""
     original_candidates: Mapping[ClaimName, Candidate]
     """The candidates as kube-scheduler and validation see them, without the search's restrictions on their pods."""
@@ -67,10 +67,10 @@ class ReplacementPlanner(msgspec.Struct, frozen=True):
         return ConsolidationCommand(to_remove, replacement)
 
     def _validate(self, to_remove: Sequence[Candidate], replacement: Replacement) -> Objection | None:
-        if self.validation_objection is None:
+        if self.find_validation_objection is None:
             return None
         originals = [self.original_candidates[candidate.claim.name] for candidate in to_remove]
-        return self.validation_objection(originals, replacement)
+        return self.find_validation_objection(originals, replacement)
 
     def _retry_on_new_nodes(
         self, to_remove: Sequence[Candidate], excluded_targets: Collection[str], first_objection: Objection
@@ -78,7 +78,8 @@ class ReplacementPlanner(msgspec.Struct, frozen=True):
         """Plan again without any existing node as a target. If that is rejected too, the first objection stands.
 
         kube-scheduler may prefer the node of a pod's other replicas to a gap on a fairly full node, but not to a new,
-        empty node.
+        empty node. Unlike in ``plan``, validation comes first: a rejected retry keeps the first objection, whatever it
+        would save.
         """
         all_nodes = {str(node.name) for node in self.cluster.snapshot.nodes}.union(excluded_targets)
         replacement = self._find_with_credits(to_remove, may_launch=True, excluded_targets=all_nodes)

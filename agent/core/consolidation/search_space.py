@@ -1,4 +1,8 @@
-"""Holds the nodes among which a consolidation search chooses, and what is known about them without the scheduler."""
+"""Holds the nodes among which a consolidation search chooses, with quick estimates of what their removal could save.
+
+*Restrictions* are requirements that consolidation adds to copies of the pods: preferences that are met now must stay
+met, and replicas must not end up on one node.
+"""
 
 from collections.abc import Sequence
 from functools import cached_property
@@ -21,6 +25,8 @@ from agent.model.names import ClaimName
 
 
 class SearchInput(msgspec.Struct, frozen=True):
+    """The nodes to search, and what is needed to reschedule their pods."""
+
     cluster: ClusterState
     scheduling: SchedulingInput
     """The scheduler's input, with all pods of the candidates."""
@@ -28,6 +34,7 @@ class SearchInput(msgspec.Struct, frozen=True):
     """The nodes that may be removed. Each has a pod to reschedule."""
 
     def restricted_by(self, restrictions: PodRestrictions | None) -> SearchInput:
+        """Return the input with the same nodes, and with the restrictions applied to their pods."""
         if not restrictions:
             return self
         return SearchInput(
@@ -46,14 +53,18 @@ class SearchSpace:
         self.candidates = restricted.candidates
         self.excluded_targets = restricted.scheduling.excluded_nodes
         """The names of the nodes that take no pods."""
-        self.savings = restricted.cluster.once(SavingsPolicy.of)
-        self._run = start_scheduling(restricted.scheduling, restricted.scheduling.pods)
-        self.estimates = NodeEstimates(restricted.cluster, self.candidates, NewNodePrices.of(self._run))
+        self.savings_policy = restricted.cluster.once(SavingsPolicy.of)
+        run = start_scheduling(restricted.scheduling, restricted.scheduling.pods)  # only indexes pods and offerings
+        self.estimates = NodeEstimates(restricted.cluster, self.candidates, NewNodePrices.of(run))
+        self._placer = run.placer
 
     @cached_property
     def drainable_nodes(self) -> list[Candidate]:
-        """The nodes whose pods fit on other nodes. Simulating that is slow, and a search may end without it."""
-        return simulate_drains(self._run.placer, in_drain_order(self.candidates))
+        """The nodes that can all be drained together onto the remaining nodes.
+
+        The simulation is slow, so it runs only on first use. It uses up the placer, which the estimates do not read.
+        """
+        return simulate_drains(self._placer, in_drain_order(self.candidates))
 
     @cached_property
     def drainable_claims(self) -> set[ClaimName]:
@@ -62,4 +73,4 @@ class SearchSpace:
     def estimate_alone(self, candidate: Candidate) -> SingleNodeEstimate:
         """Return whether the node is worth trying by itself, and what its removal could save."""
         is_drainable = candidate.claim.name in self.drainable_claims
-        return estimate_single_node(candidate, self.estimates, self.savings, fits_on_other_nodes=is_drainable)
+        return estimate_single_node(candidate, self.estimates, self.savings_policy, fits_on_other_nodes=is_drainable)

@@ -2,6 +2,10 @@
 
 The search tries only a few nodes with the real scheduler, and records its objections to those. For the other nodes,
 the message comes from the estimates that ruled them out. Prices and savings are in nano-dollars per hour.
+
+* *Restrictions* keep a search from breaking pods' scheduling preferences, and from putting all replicas on one node.
+* The *forgone command* is the consolidation that a search would have found without the restrictions.
+* A node is *drainable* if its pods fit on the other existing nodes.
 """
 
 from collections.abc import Iterator, Sequence
@@ -30,7 +34,11 @@ def explain_unconsolidated(
 
 
 def _explain_forgone_command(space: SearchSpace, command: ConsolidationCommand) -> dict[ClaimName, str]:
-    """Return a message for each node that would be removed if replicas and scheduling preferences did not matter."""
+    """Return a message for each node that the forgone command would remove.
+
+    Example: "it costs $0.1000/h and is kept so that the replicas of pod default/web-1 stay on two nodes; removing it
+    would save $0.1000/h".
+    """
     if replica := _first_barred_replica(space, command.to_remove):
         purpose = f"so that the replicas of pod {replica} stay on two nodes"
     else:
@@ -43,7 +51,11 @@ def _explain_forgone_command(space: SearchSpace, command: ConsolidationCommand) 
 
 
 def _explain_no_saving(result: NothingFound, candidate: Candidate) -> str:
-    """Return the message for any other node: its price, whether its pods fit elsewhere, and the objection."""
+    """Return the message for any other node: its price, whether its pods fit elsewhere, and the objection.
+
+    Example: "it costs $0.1000/h, the other nodes lack free capacity for its pods, and no cheaper nodes were found for
+    them".
+    """
     space = result.space
     price = _per_hour(candidate.price)
     objection = result.objections.get(candidate.claim.name) or _why_not_tried(space, candidate)
@@ -51,21 +63,18 @@ def _explain_no_saving(result: NothingFound, candidate: Candidate) -> str:
         return f"it costs {price}, its pods would fit on other nodes, but {objection}"
 
     other_nodes = "the nodes that accept pods now" if space.excluded_targets else "the other nodes"
-    replica = _first_barred_replica(space, [candidate])
-    or_run_replicas = f" or run the other replicas of pod {replica}" if replica else ""
-    return f"it costs {price}, {other_nodes} lack free capacity for its pods{or_run_replicas}, and {objection}"
+    if replica := _first_barred_replica(space, [candidate]):
+        obstacle = f"{other_nodes} lack free capacity for its pods or run the other replicas of pod {replica}"
+    else:
+        obstacle = f"{other_nodes} lack free capacity for its pods"
+    return f"it costs {price}, {obstacle}, and {objection}"
 
 
 def _why_not_tried(space: SearchSpace, candidate: Candidate) -> str:
-    """Return the search's verdict on the node in words, as a clause that follows a mention of "its pods"."""
-    if candidate.claim.name not in space.drainable_claims:
-        # Where the price of new nodes speaks for itself, it is reported instead of the saving.
-        lower_bound = space.estimates.price_lower_bound(candidate)
-        if lower_bound == inf:
-            return "no new node could be launched for those pods at present"
-        if candidate.price - lower_bound <= candidate.price * MIN_SAVING_FRACTION:
-            cost = _per_hour(lower_bound)
-            return f"the cheapest nodes for its pods would cost {cost}, so a replacement is not worthwhile"
+    """Return the estimates' objection, as a clause such as "no cheaper nodes were found for them" (its pods)."""
+    needs_new_nodes = candidate.claim.name not in space.drainable_claims
+    if needs_new_nodes and (objection := _price_objection(space, candidate)):
+        return objection
 
     verdict, saving = space.estimate_alone(candidate)
     match verdict:
@@ -75,12 +84,26 @@ def _why_not_tried(space: SearchSpace, candidate: Candidate) -> str:
         case Verdict.NO_CHEAPER_NODE:
             return "no cheaper nodes were found for them"
         case Verdict.SAVING_TOO_SMALL:
-            return space.savings.amount_objection([candidate], saving)
+            return space.savings_policy.amount_objection([candidate], saving)
         case Verdict.PROMISING:
             return (
                 f"saving up to {_per_hour(saving)} was not tried, because Joinery tries only the "
                 f"{MAX_SINGLE_NODE_TRIES} most promising nodes at a time, and none of those could be removed"
             )
+
+
+def _price_objection(space: SearchSpace, candidate: Candidate) -> str | None:
+    """Return a clause if no new node fits the pods, or even the cheapest would save at most ``MIN_SAVING_FRACTION``.
+
+    That leaves ``Verdict.LOWER_BOUND_TOO_HIGH`` for a larger saving that is still too small for the pods to be moved.
+    """
+    lower_bound = space.estimates.price_lower_bound(candidate)
+    if lower_bound == inf:
+        return "no new node could be launched for those pods at present"
+    if candidate.price - lower_bound <= candidate.price * MIN_SAVING_FRACTION:
+        cost = _per_hour(lower_bound)
+        return f"the cheapest nodes for its pods would cost {cost}, so a replacement is not worthwhile"
+    return None
 
 
 def _first_barred_replica(space: SearchSpace, candidates: Sequence[Candidate]) -> PodKey | None:
