@@ -20,7 +20,7 @@ from agent.core.provisioning.topology_domains.finder import DomainFinder
 from agent.core.scheduling.existing_nodes.node import ExistingNode
 from agent.model.names import PodKey
 
-_NO_NEW_NODES: Final = DomainFinder((), [])
+_NO_NEW_NODES: Final = DomainFinder(offering_indexes=(), launchable_masks=())
 
 type _PodsByGroup = dict[int, list[PodKey]]
 
@@ -37,12 +37,13 @@ def simulate_drains(
     """Drain the candidates in the given order, and return those whose pods all fit on the remaining nodes.
 
     Args:
-        placer: A new placer for the candidates' pods. The simulation uses it up.
+        placer: A new placer for the candidates' pods. The simulation changes its nodes' free capacity, its topology
+            counts and its placements, so it cannot be used again.
         candidates: The nodes to drain.
         excluded_nodes: The names of nodes that are neither drained nor given any pods.
     """
     nodes = sorted((node for node in placer.nodes if node.name not in excluded_nodes), key=_fullest_first)
-    placer = replace(placer, nodes=nodes)
+    placer = replace(placer, nodes=nodes)  # shares everything else with the original
     node_by_name = {node.name: node for node in placer.nodes}
     sources = {c: node_by_name[c.node.name] for c in candidates if c.node.name in node_by_name}
     _place_on_current_nodes(placer, sources)
@@ -51,14 +52,21 @@ def simulate_drains(
     drained = []
     for candidate, node in sources.items():
         drain = _try_drain(placer, node, pods_by_node[node.name])
-        for move in drain.moves:
-            # If the target node is drained later, these pods move again.
-            pods_on_target = pods_by_node[move.node.name].setdefault(move.group_index, [])
-            if drain.succeeded:
-                pods_on_target.extend(move.keys)
+        _record_arrivals(pods_by_node, drain)
         if drain.succeeded:
             drained.append(candidate)
     return drained
+
+
+def _record_arrivals(pods_by_node: defaultdict[str, _PodsByGroup], drain: _Drain) -> None:
+    """Add the moved pods to their targets, so that they move again if a target is drained later.
+
+    A drain places a node's groups in the order of their first arrival, even an undone one. Any order is valid, but
+    another one may find other nodes drainable.
+    """
+    for move in drain.moves:
+        arrived = move.keys if drain.succeeded else ()
+        pods_by_node[move.node.name].setdefault(move.group_index, []).extend(arrived)
 
 
 def _fullest_first(node: ExistingNode) -> tuple[int, int, str]:
@@ -68,7 +76,8 @@ def _fullest_first(node: ExistingNode) -> tuple[int, int, str]:
 def _place_on_current_nodes(placer: PodPlacer, sources: Mapping[Candidate, ExistingNode]) -> None:
     placer.place_unchecked({pod.key: node for candidate, node in sources.items() for pod in candidate.pods})
     # The pods that are still waiting belong to candidates outside the simulation, and do not move.
-    placer.waiting = {group_index: [] for group_index in placer.waiting}
+    for group_index in placer.waiting:
+        placer.drop_waiting(group_index)
 
 
 def _placed_pods_by_node(placer: PodPlacer) -> defaultdict[str, _PodsByGroup]:
@@ -83,9 +92,8 @@ def _try_drain(placer: PodPlacer, node: ExistingNode, pods_by_group: _PodsByGrou
     """Move all the pods to other nodes, or none of them. After a success, the node takes no more pods."""
     # The pods leave first, so that their own affinities and spread constraints do not count them on this node.
     removals = placer.empty_node(node, pods_by_group)
-    moves: list[NodeChange] = []
-    placer.journal = moves
-    succeeded = all(_place_all(placer, group_index, keys) for group_index, keys in pods_by_group.items())
+    with placer.recording() as moves:
+        succeeded = all(_place_all(placer, group_index, keys) for group_index, keys in pods_by_group.items())
     if not succeeded:
         placer.undo([*removals, *moves])
     return _Drain(succeeded, moves)
@@ -93,11 +101,10 @@ def _try_drain(placer: PodPlacer, node: ExistingNode, pods_by_group: _PodsByGrou
 
 def _place_all(placer: PodPlacer, group_index: int, keys: Sequence[PodKey]) -> bool:
     """Place these pods of one group on existing nodes, and return whether all of them fit."""
-    placer.waiting[group_index] = list(keys)
+    placer.set_waiting(group_index, keys)
     # Level 0 has all of the pods' scheduling preferences, and each further level has fewer.
     for level in range(len(placer.groups[group_index].levels)):
         if placer.waiting[group_index]:
             place_group(placer, group_index, level, _NO_NEW_NODES, assignments=[])
-    unplaced = placer.waiting[group_index]
-    placer.waiting[group_index] = []
+    unplaced = placer.drop_waiting(group_index)
     return not unplaced

@@ -7,7 +7,8 @@
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 import msgspec
@@ -82,8 +83,8 @@ class PodPlacer(msgspec.Struct):
     failed_attempts: set[Attempt] = set()
     new_node_tally: defaultdict[NodeDomains, int] = msgspec.field(default_factory=lambda: defaultdict(int))
     """How many pods were ever assigned to new nodes in each domain, even if unassigned since. It only breaks ties."""
-    journal: list[NodeChange] | None = None
-    """If this is a list, each placement on an existing node is appended to it, for ``undo``."""
+    _journal: list[NodeChange] | None = None
+    """The list of the current ``recording``, if any."""
     _rules_cache: dict[tuple[PodRules, int], TopologyRules] = {}
     _suitable_nodes_cache: dict[tuple[object, ...], dict[NodeDomains, NodeList]] = {}
 
@@ -154,6 +155,24 @@ class PodPlacer(msgspec.Struct):
         node.host_state = EMPTY_HOST
         return changes
 
+    @contextmanager
+    def recording(self) -> Iterator[list[NodeChange]]:
+        """Yield a list that collects the block's placements on existing nodes, for ``undo``."""
+        self._journal = []
+        try:
+            yield self._journal
+        finally:
+            self._journal = None
+
+    def set_waiting(self, group_index: int, keys: Sequence[PodKey]) -> None:
+        """Make these pods, which ``empty_node`` has taken off their node, the group's waiting pods."""
+        self.waiting[group_index] = list(keys)
+
+    def drop_waiting(self, group_index: int) -> list[PodKey]:
+        """Give up on the group's waiting pods, and return them."""
+        keys, self.waiting[group_index] = self.waiting[group_index], []
+        return keys
+
     def undo(self, changes: Sequence[NodeChange]) -> None:
         """Undo an ``empty_node`` and the later placements of its pods, given in the order in which they were made."""
         for change in reversed(changes):
@@ -171,8 +190,8 @@ class PodPlacer(msgspec.Struct):
     def _put_on_node(self, group_index: int, level: int, node: ExistingNode, keys: Sequence[PodKey]) -> None:
         group = self.groups[group_index]
         counters = self._counters(group_index, level, node)
-        if self.journal is not None:
-            self.journal.append(NodeChange(node, group_index, keys, len(keys), counters, node.free, node.host_state))
+        if self._journal is not None:
+            self._journal.append(NodeChange(node, group_index, keys, len(keys), counters, node.free, node.host_state))
         node.add_pods(group, group.host_rules[level], len(keys))
         add_to_counts(counters, len(keys))
         self.placed.update(dict.fromkeys(keys, node))
