@@ -13,7 +13,7 @@ from typing import Final
 from agent.core.consolidation.savings import Replacement
 from agent.core.consolidation.serving_replicas import (
     may_return_to_only_worker,
-    nodes_of_workload,
+    nodes_with_ready_replicas,
     protected_replicas_by_workload,
     serving_pods,
 )
@@ -58,7 +58,7 @@ class _PlannedMoves:
     def could_colocate(self, evicted_replicas: Sequence[Pod]) -> bool:
         """Return whether evicting these pods of one workload could take it from several nodes to one."""
         pod = evicted_replicas[0]
-        workload_nodes = nodes_of_workload(self._cluster, pod)
+        workload_nodes = nodes_with_ready_replicas(self._cluster, pod)
         remaining_nodes = [node for name, node in workload_nodes.items() if name not in self._removed_names]
         if len(workload_nodes) <= 1 or len(remaining_nodes) > 1:
             return False  # The replicas already share one node, or keep at least two.
@@ -75,7 +75,11 @@ class _PlannedMoves:
         return [self._placement_by_pod[pod.key] for pod in pods if pod.key in self._placement_by_pod]
 
     def _is_return_to_only_worker(self, pod: Pod, worker: Node) -> bool:
-        """Return whether the pod may return to the worker, and all evicted serving pods are planned onto it too."""
+        """Return whether the pod may return to the worker, and all evicted serving pods are planned onto it too.
+
+        Sharing a node is accepted here: it was the only one outside the control plane that served before a burst, and
+        the cluster would otherwise pay for a second node forever.
+        """
         if not may_return_to_only_worker(self._cluster, pod, worker, self._to_remove):
             return False
         placements = self._placements_of(serving_pods(self._cluster, self._to_remove))

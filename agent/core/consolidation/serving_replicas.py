@@ -1,6 +1,7 @@
 """Finds the replicas that consolidation must keep on two nodes, for ``replica_spread`` and ``colocation_risk``.
 
-A *serving* pod is a ready replica behind a Service, and a *serving worker* is a node that runs one.
+A *serving* pod is a ready replica behind a Service, and a *serving worker* is a node outside the control plane that
+runs one. A *workload* is a Deployment, or else the pod's own controller.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -26,7 +27,7 @@ def serving_pods(cluster: ClusterState, candidates: Iterable[Candidate]) -> list
 
 
 def protected_replicas_by_workload(cluster: ClusterState, candidates: Iterable[Candidate]) -> dict[str, list[Pod]]:
-    """Return the serving pods on these nodes, except on the nodes of pools that allow downtime."""
+    """Return the serving pods on these nodes by workload UID, except in pools that allow downtime."""
     protected_nodes = [candidate for candidate in candidates if not candidate.pool.allows_downtime]
     pods_by_workload: dict[str, list[Pod]] = {}
     for pod in serving_pods(cluster, protected_nodes):
@@ -34,7 +35,7 @@ def protected_replicas_by_workload(cluster: ClusterState, candidates: Iterable[C
     return pods_by_workload
 
 
-def nodes_of_workload(cluster: ClusterState, pod: Pod) -> Mapping[str, Node]:
+def nodes_with_ready_replicas(cluster: ClusterState, pod: Pod) -> Mapping[str, Node]:
     """Return the nodes on which the pod's workload has a ready pod, by name."""
     return cluster.once(_nodes_of_owner, pod.owner_uid)
 
@@ -51,25 +52,32 @@ def _nodes_of_owner(cluster: ClusterState, owner_uid: str) -> dict[str, Node]:
 
 
 def may_return_to_only_worker(cluster: ClusterState, pod: Pod, worker: Node, to_remove: Sequence[Candidate]) -> bool:
-    """Return whether Joinery has moved this replica off the worker, which can be the only serving worker again.
+    """Return whether the replica may move back to ``worker``, although all replicas would then share it.
 
-    This is the one case in which replicas may end up on one node. During a burst, Joinery may have moved a replica off
-    a cluster's only worker. If it could not return afterwards, the cluster would pay for a second node forever.
+    During a rollout or a peak, Joinery may have moved a replica off a cluster's only worker. If it could not return
+    afterwards, the cluster would pay for a second node forever. So it may, if it came from that worker, no other
+    serving worker remains, and all serving pods of the nodes ``to_remove`` fit there.
     """
-    # ``disruption.separation`` records such a move as a back-off.
-    subject = only_worker_record_name(cluster, pod, worker)
-    if backoffs.find_active(cluster.snapshot, BackoffKind.ONLY_WORKER, subject) is None:
-        return False
+    return (
+        _was_moved_off(cluster, pod, worker)
+        and _would_be_only_serving_worker(cluster, worker, to_remove)
+        and _fits_all(cluster, worker, serving_pods(cluster, to_remove))
+    )
 
-    # If a second worker went on serving, the replicas would be separated again at once.
+
+def _was_moved_off(cluster: ClusterState, pod: Pod, worker: Node) -> bool:
+    """Return whether ``disruption.separation`` has recorded such a move. It stores that record among the back-offs."""
+    record_name = only_worker_record_name(cluster, pod, worker)
+    return backoffs.find_active(cluster.snapshot, BackoffKind.ONLY_WORKER, record_name) is not None
+
+
+def _would_be_only_serving_worker(cluster: ClusterState, worker: Node, to_remove: Iterable[Candidate]) -> bool:
+    """Return whether no second worker goes on serving. With one, the replicas would be separated again at once."""
     expected_names = {worker.name} | {candidate.node.name for candidate in to_remove}
-    # Listing one more than expected is enough to find an unexpected one.
-    serving_workers = cluster.once(some_serving_workers, len(expected_names) + 1)
-    if any(node.name not in expected_names for node in serving_workers):
-        return False
+    limit = len(expected_names) + 1  # enough to find an unexpected one
+    return all(node.name in expected_names for node in cluster.once(some_serving_workers, limit))
 
-    evicted_pods = serving_pods(cluster, to_remove)
-    total_requests = Resources.total(evicted.requests for evicted in evicted_pods)
-    if not total_requests.fits_in(free_capacity_of(cluster, worker)):
-        return False
-    return all(node_allows_pod(cluster, evicted, worker) for evicted in evicted_pods)
+
+def _fits_all(cluster: ClusterState, worker: Node, pods: Sequence[Pod]) -> bool:
+    has_capacity = Resources.total(pod.requests for pod in pods).fits_in(free_capacity_of(cluster, worker))
+    return has_capacity and all(node_allows_pod(cluster, pod, worker) for pod in pods)

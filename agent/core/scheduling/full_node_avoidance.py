@@ -4,7 +4,7 @@ Joinery gives nodes that are short of memory a PreferNoSchedule taint. kube-sche
 for a pod, and among those it prefers the untainted ones.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from agent.core.scheduling.node_fit import node_allows_pod
 from agent.core.scheduling.taints import first_untolerated_taint
@@ -15,6 +15,15 @@ from agent.model.kubernetes import Node, Pod, Taint
 MEMORY_FULL_TAINT: Final = Taint(names.MEMORY_FULL_TAINT, "PreferNoSchedule")
 
 
+class TopologyDomain(NamedTuple):
+    """The nodes that have these values for some topology keys, such as one zone. Without any keys, all nodes."""
+
+    labels: frozenset[tuple[str, str | None]]
+
+    def contains(self, node: Node) -> bool:
+        return all(node.meta.labels.get(key) == value for key, value in self.labels)
+
+
 def is_candidate_node(cluster: ClusterState, pod: Pod, node: Node) -> bool:
     """Return whether the node suits the pod, and no PreferNoSchedule taint other than Joinery's steers the pod away."""
     # ``Node.taints`` never has Joinery's own PreferNoSchedule taints (``names.SOFT_TAINTS``).
@@ -23,15 +32,20 @@ def is_candidate_node(cluster: ClusterState, pod: Pod, node: Node) -> bool:
 
 
 def prefers_untainted(pod: Pod, tainted: Node, untainted: Node) -> bool:
-    """Return whether kube-scheduler would put the pod on the untainted node, even if its other replicas are there.
+    """Return whether kube-scheduler would put the pod on the untainted node, even if its other replicas are there."""
+    domain = outranked_domain(pod, untainted)
+    return domain is not None and domain.contains(tainted)
+
+
+def outranked_domain(pod: Pod, untainted: Node) -> TopologyDomain | None:
+    """Return the domain to whose tainted nodes kube-scheduler prefers this node for the pod, or None if there is none.
 
     The taint outweighs every preference. Only a toleration helps, or a required rule that tells the two nodes apart.
     """
     topology_keys = required_spreading_keys(pod)
     if not avoids_full_nodes(pod) or names.HOSTNAME in topology_keys:
-        return False
-    differing_keys = (key for key in topology_keys if tainted.meta.labels.get(key) != untainted.meta.labels.get(key))
-    return not any(differing_keys)
+        return None
+    return TopologyDomain(frozenset((key, untainted.meta.labels.get(key)) for key in topology_keys))
 
 
 def required_spreading_keys(pod: Pod) -> frozenset[str]:
