@@ -3,10 +3,12 @@
 For example, a claim for two GPUs of at least 40 GiB requests 2 of ``devices.joinery.sh/gpu.nvidia.com``.
 ``variant_requests`` computes such amounts. But that count would also admit a node with small GPUs. So the claim also
 requests 1 of a *digest resource*, which is named after a hash of this very claim. A node supplies one unit of it for
-each time that its devices can satisfy the claim.
+each time that its devices can satisfy the claim. The digest is left out if counting devices is exact everywhere.
 
-A *variant* is one way to satisfy a set of claims, and an *inventory* is the devices of one node or instance type. In
-this module, "claim" always means ResourceClaim.
+A *variant* is one way to satisfy a set of claims. In this module, "claim" always means ResourceClaim.
+
+An *inventory* is the devices of one node or instance type. From narrowest to widest, ``launchable`` has those of the
+instance types that a NodePool allows, ``by_instance_type`` those of all types, and ``all_inventories`` also the nodes'.
 """
 
 from collections.abc import Sequence
@@ -50,7 +52,7 @@ class ClaimConversion(NamedTuple):
     """A demand, with what ``claim_registry`` records about it."""
 
     demand: DeviceDemand
-    planned_requests: tuple[DeviceRequest, ...] = ()
+    device_requests: tuple[DeviceRequest, ...] = ()
     """The device requests of the variant that the demand was computed from."""
     digest_resource: str | None = None
     """The resource that stands for ``demand.variants``. None if the demand does not need one."""
@@ -58,7 +60,7 @@ class ClaimConversion(NamedTuple):
 
 def unsatisfiable_demand(reason: str) -> DeviceDemand:
     """Return a demand that no node can satisfy, because it requests a resource that nothing provides."""
-    return DeviceDemand(Resources.of({digest_resource(reason): 1}), reason)
+    return DeviceDemand(requests=Resources.of({digest_resource(reason): 1}), unschedulable_reason=reason)
 
 
 def convert_claims(index: DeviceIndex, specs: Sequence[ResourceClaimSpec]) -> ClaimConversion:
@@ -67,23 +69,26 @@ def convert_claims(index: DeviceIndex, specs: Sequence[ResourceClaimSpec]) -> Cl
         if reason := _why_unsupported(index, spec):
             return ClaimConversion(unsatisfiable_demand(reason))
     all_variants = tuple(claim_variants(specs, index.classes))
-    takes_no_devices = not all_variants[0].requests  # as with claims that only have adminAccess
-    if takes_no_devices:
+    takes_no_devices = not all_variants[0].requests
+    if takes_no_devices:  # as with claims that only have adminAccess
         return ClaimConversion(DeviceDemand())
 
-    # A pod has only one set of resource requests. So plan for one variant, and for those with equal requests.
+    # A pod has only one set of resource requests. So plan for one variant, and for those that need the same amounts.
     preferred = _preferred_variant(index, all_variants)
-    requests = resource_requests(index, preferred)
-    variants = tuple(variant for variant in all_variants if resource_requests(index, variant) == requests)
-
-    reason = _why_no_instance_type(index, variants, preferred)
-    if not reason and all(_is_count_exact(index, variants, requests, inventory) for inventory in index.all_inventories):
-        return ClaimConversion(DeviceDemand(requests, variants=variants), preferred.requests)
+    amounts = resource_requests(index, preferred)
+    variants = tuple(variant for variant in all_variants if resource_requests(index, variant) == amounts)
 
     # Only the inventories that satisfy the claims supply the digest. If no instance type does, none can be launched.
-    digest = digest_resource(variants, _digest_prefix(index, preferred))
-    demand = DeviceDemand(requests + Resources.of({digest: 1}), reason, variants)
-    return ClaimConversion(demand, preferred.requests, digest)
+    reason = _why_no_instance_type(index, variants, preferred)
+    needs_digest = bool(reason) or not all(
+        _is_count_exact(index, variants, amounts, inventory) for inventory in index.all_inventories
+    )
+    digest = None
+    if needs_digest:
+        digest = digest_resource(variants, _digest_prefix(index, preferred))
+        amounts += Resources.of({digest: 1})
+    demand = DeviceDemand(requests=amounts, unschedulable_reason=reason, variants=variants)
+    return ClaimConversion(demand=demand, device_requests=preferred.requests, digest_resource=digest)
 
 
 def _why_unsupported(index: DeviceIndex, spec: ResourceClaimSpec) -> str:
@@ -139,7 +144,7 @@ def _why_no_instance_type(index: DeviceIndex, variants: tuple[ClaimVariant, ...]
 
 
 def _is_count_exact(
-    index: DeviceIndex, variants: tuple[ClaimVariant, ...], requests: Resources, inventory: DeviceInventory
+    index: DeviceIndex, variants: tuple[ClaimVariant, ...], amounts: Resources, inventory: DeviceInventory
 ) -> bool:
     """Return whether simply counting the inventory's devices gives the right number of times that the claims fit.
 
@@ -148,7 +153,7 @@ def _is_count_exact(
     device_counts = index.device_counts(inventory)
     fits_per_driver = [
         device_counts[resource] // amount
-        for resource, amount in requests.extended
+        for resource, amount in amounts.extended
         if resource.startswith(DEVICE_RESOURCE_PREFIX)
     ]
     if not fits_per_driver:
@@ -161,10 +166,6 @@ def _digest_prefix(index: DeviceIndex, variant: ClaimVariant) -> str:
 
     Bin packing knows only resource names, so it chooses its advice to the user by this prefix.
     """
-    if variant.claims_for_all:
-        # Only the claims that are listed in ``claims_for_all`` are checked against ``MAX_DEVICES_PER_CLAIM``.
-        without_limit = msgspec.structs.replace(variant, claims_for_all=())
-        for inventory in index.inventories.launchable:
-            if index.fits_any((without_limit,), [inventory]) and not index.fits_any((variant,), [inventory]):
-                return TOO_MANY_DEVICES_PREFIX  # ``allocationMode: All`` would take too many devices there
+    if any(index.exceeds_device_limit(variant, inventory) for inventory in index.inventories.launchable):
+        return TOO_MANY_DEVICES_PREFIX
     return ALLOCATION_RESOURCE_PREFIX

@@ -14,6 +14,8 @@ from collections.abc import Collection, Iterable, Sequence
 from functools import cached_property
 from typing import Final
 
+from msgspec.structs import replace
+
 from agent.core.devices.allocation import (
     ClaimVariant,
     DeviceInventory,
@@ -139,6 +141,13 @@ class DeviceIndex:
     def fits_any(self, variants: tuple[ClaimVariant, ...], inventories: Iterable[DeviceInventory]) -> bool:
         """Return whether one of the variants can be allocated from one of the inventories."""
         return any(count_allocations(variants, inventory, self.matches) for inventory in inventories)
+
+    def exceeds_device_limit(self, variant: ClaimVariant, inventory: DeviceInventory) -> bool:
+        """Return whether the variant fits, except that ``allocationMode: All`` takes more devices than a claim may."""
+        if not variant.claims_for_all:  # the claims that are checked against the limit
+            return False
+        without_limit = replace(variant, claims_for_all=())
+        return self.fits_any((without_limit,), [inventory]) and not self.fits_any((variant,), [inventory])
 
     def is_usable(self, device: Device) -> bool:
         """Return whether the device has no taints, or some request tolerates them."""
