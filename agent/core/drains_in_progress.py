@@ -47,7 +47,7 @@ def add_drains(
         actions=tuple(action for result in results for action in result.actions) + existing.actions,
         notices=tuple(notice for result in results for notice in result.notices) + existing.notices,
         recheck_times=tuple(result.next_at for result in results) + existing.recheck_times,
-        cordon_requests={CordonReason.DRAIN: _cordon_request_by_node(steps)},
+        cordon_requests={**existing.cordon_requests, CordonReason.DRAIN: _cordon_request_by_node(steps)},
     )
 
 
@@ -75,7 +75,10 @@ def _fixed_worker_steps(cluster: ClusterState, drains: DrainPlanner, barrier: Ex
 
 
 def _cordon_request_by_node(steps: Iterable[_DrainStep]) -> dict[str, CordonRequest]:
-    """Return the most restrictive request for each node. One that is returning to its pool has several NodeClaims."""
+    """Return the most restrictive request for each node, which is the one with the highest ``CordonState``.
+
+    A node that is returning to its pool has several NodeClaims, and so several requests.
+    """
     requests: dict[str, CordonRequest] = {}
     for node, result in steps:
         if node is not None and (node.name not in requests or requests[node.name].state < result.cordon_request.state):

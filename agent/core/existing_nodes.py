@@ -122,12 +122,12 @@ def _reconcile_claims(cluster: ClusterState, barrier: ExceptionBarrier) -> dict[
 def _detect_pod_changes(cluster: ClusterState, barrier: ExceptionBarrier) -> _PodChanges:
     """Return which nodes have gained or lost pods. What cannot be computed keeps the last cycle's value."""
     earlier = cluster.snapshot.in_process_state
-    changes = _PodChanges(events=(), digests=earlier.pod_digests, shrink_at=earlier.oversized_removable_at)
+    events: tuple[RecordPodEvent, ...] = ()
+    digests, shrink_at = earlier.pod_digests, earlier.oversized_removable_at
     with barrier.guard("pod events"):
-        changes = changes._replace(shrink_at=shrink_times(cluster))
-        events, digests = detect_pod_events(cluster, changes.shrink_at)
-        changes = changes._replace(events=events, digests=digests)
-    return changes
+        shrink_at = shrink_times(cluster)
+        events, digests = detect_pod_events(cluster, shrink_at)
+    return _PodChanges(events, digests, shrink_at)
 
 
 def _claim_prices(cluster: ClusterState) -> dict[ClaimName, int]:

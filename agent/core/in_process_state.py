@@ -48,7 +48,8 @@ def next_in_process_state(cluster: ClusterState, claim_results: Mapping[ClaimNam
 
     ``claim_results`` says what this cycle does with each NodeClaim that is not deleted and has no action in progress.
     """
-    state = with_observed_allocatable(cluster)  # the snapshot's state, plus the allocatable that nodes report
+    # These two start from the snapshot's state. The later steps build on their result.
+    state = replace(with_observed_allocatable(cluster), capacity_errors=shorten_quota_errors(cluster))
     state = _without_expired_entries(state, cluster)
     state = _with_listing_counted(state, cluster)
     state = _with_joins_counted(state, cluster, claim_results)
@@ -83,7 +84,7 @@ def _without_expired_entries(state: InProcessState, cluster: ClusterState) -> In
     claim_uids = {claim.uid for claim in cluster.snapshot.claims}
     return replace(
         state,
-        capacity_errors=tuple(error for error in shorten_quota_errors(cluster) if error.until > now),
+        capacity_errors=tuple(error for error in state.capacity_errors if error.until > now),
         launch_errors={uid: error for uid, error in state.launch_errors.items() if uid in claim_uids},
         launch_sent_at={uid: time for uid, time in state.launch_sent_at.items() if uid in claim_uids},
         failed_checks={uid: time for uid, time in state.failed_checks.items() if uid in claim_uids},

@@ -24,7 +24,7 @@ def status_write(cluster: ClusterState, claim: NodeClaim) -> WriteClaimStatus | 
     ready = _ready_condition(cluster, claim)
     informational = () if ready is None else (ready, *_disruption_conditions(cluster, claim))
     missing_pod_started = first_pod_condition(cluster, claim)
-    if missing_pod_started is not None:
+    if missing_pod_started is not None:  # only for an initialized NodeClaim, which is launched and so has ``ready``
         return _write(claim, (*informational, missing_pod_started))
     if ready is not None and (_conditions_differ(claim, informational) or _is_generation_stale(claim)):
         return _write(claim, informational)

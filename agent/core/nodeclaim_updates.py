@@ -80,6 +80,7 @@ def _migrated_hashes(cluster: ClusterState, claim: NodeClaim) -> dict[str, str]:
     )
     migrated: dict[str, str] = {}
     for owner, hash_key, version_key in owners:
+        # An invalid owner is parsed only in part. In a plan from files, its annotations may give it the former version.
         if owner is None or owner.faults or owner.hash_version == names.FORMER_HASH_VERSION:
             continue
         has_former_version = annotations.get(version_key) == names.FORMER_HASH_VERSION

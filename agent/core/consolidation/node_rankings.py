@@ -69,6 +69,7 @@ def mergeable_nodes(
     start = 0
     while start < len(wasteful):
         merge = _best_merge(wasteful[start : start + _MAX_NODES_PER_MERGE], estimates)
+        # The saving must be large enough both for the nodes' price and for the pods that are evicted.
         is_above_minimum = merge.saving > MIN_SAVING_FRACTION * total_price(merge.nodes)
         if is_above_minimum and savings.has_enough_gain(merge.nodes, merge.saving):
             mergeable += merge.nodes
@@ -86,8 +87,9 @@ def _best_merge(candidates: Sequence[Candidate], estimates: NodeEstimates) -> _M
     for node_count, candidate in enumerate(candidates, 1):
         current_price += candidate.price
         lower_bound += estimates.price_lower_bound(candidate)
-        # The lower bound is cheap to compute, and rules most sets out before their real price is needed.
-        if (current_price - lower_bound) / node_count > best.saving_per_node:
+        # The real saving is slow to compute and never above this one, so skipping a set here loses no winner.
+        max_saving_per_node = (current_price - lower_bound) / node_count
+        if max_saving_per_node > best.saving_per_node:
             nodes = candidates[:node_count]
             merge = _Merge(nodes, current_price - estimates.single_node_price(nodes))
             if merge.saving_per_node > best.saving_per_node:

@@ -90,13 +90,14 @@ class NodeSetSearch(msgspec.Struct, frozen=True):
         """Return a command for as many of the leading nodes as are worth removing together, or None.
 
         The first try takes as many nodes as the budgets allow. Each further try takes the first half of the last one's
-        nodes, not counting those that it spared.
+        nodes, not counting those that it *spared*: left out because they would only be launched again.
         """
         to_remove: Sequence[Candidate] = list(self._within_budgets(nodes))
         while to_remove:
             outcome = self._plan_sparing_copied_nodes(to_remove, strategy)
             if isinstance(outcome, ConsolidationCommand):
                 return outcome
+            # Only a try that found a replacement (``NotWorthwhile``, unlike an ``Objection``) can have spared any.
             not_spared = outcome.to_remove if isinstance(outcome, NotWorthwhile) else to_remove
             to_remove = not_spared[: len(not_spared) // 2]
         return None
