@@ -4,15 +4,16 @@ Normally that happens at once, while its pods move. Four waits can delay it, and
 
 1. A *local pod*, which load balancers reach only through this node, cannot be spared. Ends when it can, or has moved.
 2. The node's target groups are unread. Ends when the daemon has read them.
-3. The node is a group's last target. Ends when the group has another.
+3. The node is a group's last target. Ends when the group has another, or none can come and the removal is forced.
 4. Load balancers do not use the nodes that take over yet. Ends by a timer (``new_targets``).
 
 If the drain has a deadline, it limits them::
 
     began_at ------------------- exclude_by ------------------- deadline
-                                 ends 1 and 2                   ends 3 and 4
+                                 ends 1 and 2, and 4            ends 3 and 4
+                                 if any worker can take over
 
-Local pods may in turn wait for the exclusion (``local_pods``), but only during wait 4, which does not depend on them.
+Local pods may in turn wait for the exclusion (``local_pods``), but only for wait 4's timer, which runs without them.
 A blocker's ``next_at`` says when to check again, and its ``overdue_at`` when to warn the user.
 """
 
@@ -46,7 +47,7 @@ class ExclusionWait(NamedTuple):
 
     blocker: DrainBlocker
     holds_local_pods: bool = False
-    """Whether local pods may wait too: only for a timer that runs out by itself, not at one of the drain's limits."""
+    """Whether local pods wait too. True only while wait 4 is expected to end with a takeover, and not be cut short."""
 
 
 def with_exclusion_deferred(cluster: ClusterState, actions: Sequence[Action]) -> tuple[Action, ...]:
@@ -71,9 +72,9 @@ def exclusion_blocker(cluster: ClusterState, drain: Drain) -> DrainBlocker | Non
 
 
 def should_be_excluded(cluster: ClusterState, drain: Drain) -> bool:
-    """Return whether a draining fixed worker, or a node retained for its data, should have the exclusion label.
+    """Return whether the node has the exclusion label, or is a load balancer's target and may get the label now.
 
-    This is False for a node that is no load balancer's target, for which ``exclusion_blocker`` returns None.
+    This is for nodes that keep running: fixed workers, which Joinery did not launch, and nodes retained for their data.
     """
     if is_excluded(drain.node):
         return True
@@ -84,7 +85,7 @@ def should_be_excluded(cluster: ClusterState, drain: Drain) -> bool:
 def exclusion_wait(cluster: ClusterState, drain: Drain) -> ExclusionWait | None:
     """Return the first of the four waits that applies, or None."""
     if not waits_for_load_balancers(cluster, drain) or is_excluded(drain.node):
-        return None
+        return None  # the node is dead, is no load balancer's target, or has the label already
     now = cluster.snapshot.now
     deadline = drain.disruption.deadline
     if deadline is not None and now >= deadline:
@@ -111,6 +112,7 @@ def _exclude_by(cluster: ClusterState, drain: Drain) -> datetime | None:
 
 
 def _local_pod_blocker(cluster: ClusterState, drain: Drain, exclude_by: datetime | None) -> DrainBlocker | None:
+    """Wait 1: the exclusion would take a local pod out of service that its workload cannot spare."""
     for pod in _pods_leaving_first(drain):
         if is_reached_via_own_node(cluster, pod) and not may_stop_serving(cluster, drain, pod):
             return DrainBlocker("it stays in its load balancers until its pods have moved", next_at=exclude_by)
@@ -118,6 +120,7 @@ def _local_pod_blocker(cluster: ClusterState, drain: Drain, exclude_by: datetime
 
 
 def _unread_groups_blocker(cluster: ClusterState, drain: Drain, exclude_by: datetime | None) -> DrainBlocker | None:
+    """Wait 2: until its target groups are read, it is not known whether the node is their last target."""
     known_groups = cluster.snapshot.target_groups or {}
     if all(arn in known_groups for arn in joined_groups(drain)):
         return None
@@ -126,7 +129,7 @@ def _unread_groups_blocker(cluster: ClusterState, drain: Drain, exclude_by: date
 
 
 def _last_target_blocker(cluster: ClusterState, drain: Drain) -> DrainBlocker | None:
-    """Return a blocker that lasts up to the deadline, because without a group's last target all its requests fail."""
+    """Wait 3: it lasts up to the deadline, because without a group's last target all its requests fail."""
     cause = why_last_target(cluster, drain.node)
     if not cause or _gives_up_waiting_for_target(cluster, drain):
         return None
@@ -136,7 +139,8 @@ def _last_target_blocker(cluster: ClusterState, drain: Drain) -> DrainBlocker | 
 
 
 def _gives_up_waiting_for_target(cluster: ClusterState, drain: Drain) -> bool:
-    is_ordered_by_user = drain.disruption.may_leave_pods_pending
+    """Return whether the node has to go even without a successor, and no other node is about to become a target."""
+    is_ordered_by_user = drain.disruption.may_leave_pods_pending  # the flag is set when the user demands a removal
     # A deleted NodePool's drain normally waits for capacity. It evicts pods that have no other node only if this node
     # keeps its own replacement from launching (maxNodes, maxPricePerHour).
     blocks_own_replacement = drain.disruption.waits_after_pool_deletion and drain.evicts_stranded_pods
@@ -145,16 +149,21 @@ def _gives_up_waiting_for_target(cluster: ClusterState, drain: Drain) -> bool:
 
 
 def _new_target_wait(cluster: ClusterState, drain: Drain, exclude_by: datetime | None) -> ExclusionWait | None:
+    """Wait 4: load balancers need time to find the nodes that take over."""
     message = "it stays in its load balancers until they start to send requests to the nodes that replace it"
     deadline = drain.disruption.deadline
     takeover_at = takeover_expected_at(cluster, drain)
-    if takeover_at is None:  # no other worker is a target yet, so no timer runs
+    if takeover_at is None:
+        # No other worker is in service, so no timer runs yet. Wait only if one is needed for this node's pods.
         return ExclusionWait(DrainBlocker(message, next_at=deadline)) if _awaits_new_node(cluster, drain) else None
     if cluster.snapshot.now >= takeover_at:
         return None
-    ends_at = takeover_at if deadline is None else min(takeover_at, deadline)
-    ends_at_limit = ends_at in {exclude_by, deadline}
-    return ExclusionWait(DrainBlocker(message, next_at=ends_at), holds_local_pods=not ends_at_limit)
+    if deadline is not None and takeover_at >= deadline:
+        return ExclusionWait(DrainBlocker(message, next_at=deadline))
+    # ``takeover_expected_at`` stops waiting for late replacements one reaction time before the deadline. That is
+    # ``exclude_by``, except in a short drain.
+    is_cut_short = takeover_at == exclude_by
+    return ExclusionWait(DrainBlocker(message, next_at=takeover_at), holds_local_pods=not is_cut_short)
 
 
 def _pods_leaving_first(drain: Drain) -> list[Pod]:
