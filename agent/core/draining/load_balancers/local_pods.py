@@ -2,14 +2,17 @@
 
 A "local pod" is one that load balancers reach only through its own node (``is_reached_via_own_node``): by a host port,
 or a Service with ``externalTrafficPolicy: Local``. Excluding its node from load balancers takes it out of service, just
-as an eviction would. It is evicted after three stages, each of which ends at a fixed time:
+as an eviction would. It is evicted after three stages:
 
-1. Replicas on other draining nodes that are earlier in the eviction order move first, for at most ``wait_timeout``.
-2. The node waits for its exclusion. The pod waits with it only while that wait is a timer (``holds_local_pods``).
+1. Replicas on other draining nodes that are earlier in the eviction order move first, unless they stall.
+2. The node's exclusion waits until load balancers use the new nodes, which is a timer. The pod waits with it.
 3. The node is excluded, and load balancers get one ``reaction_time`` to stop using it.
 
-If the workload cannot spare the pod, the node's exclusion waits for the pod to move (``exclusion``). The pod then skips
-stage 2, so the two never wait for each other. Only a target group that the user manages can hold a pod longer.
+The exclusion can also wait for a local pod to move, for target groups to be read, or for another target. Those waits
+are no timers and may need this pod to move, so it does not join them. The two thus never wait for each other.
+
+For example, nodes A and B are draining, and each has one of two replicas. A's is first, and goes through stages 2 and
+3. B's is in stage 1 until A's replacement gets requests. With a single replica, the pod moves before the exclusion.
 """
 
 from datetime import datetime
@@ -42,32 +45,47 @@ def eviction_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBloc
     if not is_serving_locally or not waits_for_load_balancers(cluster, drain):
         return None
     if not is_excluded(drain.node):
-        return _blocker_before_exclusion(cluster, drain, pod)
+        if not _can_take_turns(cluster, drain, pod):
+            return None  # the pod has to move while its node still gets requests
+        return _turn_blocker(cluster, drain, pod) or _takeover_blocker(cluster, drain, pod)
+
     excluded_at = exclusion_time(cluster, drain.node)
     if excluded_at is None:
         return None  # somebody other than Joinery has set the label, so there is no reaction to wait for
+    if drain.disruption.claim is None and (advice := _deregistration_advice(cluster, drain.node, pod)):
+        # Only the user can deregister a node that Joinery did not launch. So this wait has no end, and warns at once.
+        return DrainBlocker(advice, overdue_at=excluded_at)
     return _reaction_blocker(cluster, drain, pod, excluded_at)
 
 
-def _blocker_before_exclusion(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:
-    """Return the blocker of stage 1 or 2, or None if the pod has to move while its node still gets requests."""
+def _can_take_turns(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
+    """Return whether another replica could serve in the pod's place, and the node has the time to wait for one."""
     has_other_replicas = is_serving_replica(cluster, pod) and replicas_of(cluster, pod.owner_uid).expected_count > 1
-    if not has_other_replicas or not can_wait_for_turn(cluster, drain.disruption):
-        return None  # no other replica could serve meanwhile, or the node has no time to wait for one
-    if (times_out_at := _other_replicas_timeout(cluster, drain)) is not None:
-        message = f"pod {pod.key} keeps serving until its replicas on other nodes have finished moving"
-        return DrainBlocker(message, next_at=times_out_at)
+    return has_other_replicas and can_wait_for_turn(cluster, drain.disruption)
+
+
+def _turn_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:
+    """Stage 1. The exclusion affects all local pods of the node, so each of their workloads must be ready for it."""
+    for local_pod in drain.pods_to_move:
+        if is_reached_via_own_node(cluster, local_pod) and is_serving_replica(cluster, local_pod):
+            # Each creation or deletion of one of the workload's pods is progress, and restarts the timeout.
+            stalls_at = last_change(replicas_of(cluster, local_pod.owner_uid), drain.began_at) + wait_timeout(cluster)
+            if cluster.snapshot.now < stalls_at and _awaits_other_replica(cluster, drain, local_pod):
+                message = f"pod {pod.key} keeps serving until its replicas on other nodes have finished moving"
+                return DrainBlocker(message, next_at=stalls_at)
+    return None
+
+
+def _takeover_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:
+    """Stage 2. ``holds_local_pods`` is True only for the timer."""
     if not may_stop_serving(cluster, drain, pod):
-        return None  # the exclusion waits for this pod to move
+        return None  # by the same test, ``exclusion`` waits for this pod to move
     wait = exclusion_wait(cluster, drain)
     return wait.blocker if wait is not None and wait.holds_local_pods else None
 
 
 def _reaction_blocker(cluster: ClusterState, drain: Drain, pod: Pod, excluded_at: datetime) -> DrainBlocker | None:
-    if drain.disruption.claim is None and (advice := _deregistration_advice(cluster, drain.node, pod)):
-        # Only the user can deregister a node that Joinery did not launch, so this blocker is overdue at once.
-        return DrainBlocker(advice, overdue_at=excluded_at)
-
+    """Stage 3. It is skipped if the workload cannot spare the pod and the deadline is near."""
     requests_end_at = excluded_at + reaction_time(cluster)
     if cluster.snapshot.now >= requests_end_at:
         return None
@@ -79,19 +97,6 @@ def _reaction_blocker(cluster: ClusterState, drain: Drain, pod: Pod, excluded_at
     return DrainBlocker(
         f"pod {pod.key} keeps serving until load balancers stop sending requests to its node", next_at=requests_end_at
     )
-
-
-def _other_replicas_timeout(cluster: ClusterState, drain: Drain) -> datetime | None:
-    """Return until when the node waits for the replicas of one of its local pods, or None if it does not.
-
-    The exclusion affects all local pods of the node, so each of their workloads must be ready for it.
-    """
-    for pod in drain.pods_to_move:
-        if is_reached_via_own_node(cluster, pod) and is_serving_replica(cluster, pod):
-            times_out_at = last_change(replicas_of(cluster, pod.owner_uid), drain.began_at) + wait_timeout(cluster)
-            if cluster.snapshot.now < times_out_at and _awaits_other_replica(cluster, drain, pod):
-                return times_out_at
-    return None
 
 
 def _awaits_other_replica(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
