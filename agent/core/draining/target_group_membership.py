@@ -23,7 +23,7 @@ from collections.abc import Mapping
 from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
-from agent.core.draining.load_balancers.targets import has_other_target, is_excluded
+from agent.core.draining.load_balancers.targets import has_other_healthy_target, is_excluded
 from agent.core.state.cluster import ClusterState
 from agent.core.state.removals import disruption_of
 from agent.model.actions import SetTargetGroups, object_ref
@@ -124,7 +124,8 @@ def _change_when_excluded(member: _Member, groups: Mapping[str, TargetGroup]) ->
 def _change_when_reclaimed(cluster: ClusterState, member: _Member, groups: Mapping[str, TargetGroup]) -> _Change:
     """EC2 takes the instance within minutes, and deregistration takes as long. So leave all groups at once."""
     known_arns = [arn for arn in member.recorded_arns if arn in groups]
-    return _Change(_Direction.LEAVE, [arn for arn in known_arns if has_other_target(cluster, member.node, groups[arn])])
+    spare_arns = [arn for arn in known_arns if has_other_healthy_target(cluster, member.node, groups[arn])]
+    return _Change(_Direction.LEAVE, spare_arns)
 
 
 def _change_in_service(cluster: ClusterState, member: _Member, groups: Mapping[str, TargetGroup]) -> _Change:

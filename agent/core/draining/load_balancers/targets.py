@@ -2,7 +2,7 @@
 
 Once a Service has a node port, any node may be a load balancer's target, because every node forwards to the Service's
 pods. Only target groups can be asked for their state. For other load balancers, a timer (loadBalancerSeconds) stands
-in.
+in. With loadBalancerSeconds: 0, no node counts as a target, so no drain waits for load balancers.
 
 Joinery takes a node out with Kubernetes' exclusion label. That label without the annotation ``names.EXCLUDED_AT`` was
 set by somebody else, and nothing waits for it.
@@ -13,7 +13,7 @@ answer its requests. A node is *in service* unless it is draining, excluded or N
 
 from collections.abc import Collection
 from datetime import datetime, timedelta
-from typing import Final, NamedTuple
+from typing import Final
 
 from agent.core.draining.drain_state import Drain
 from agent.core.draining.workloads.service_endpoints import has_node_ports
@@ -28,31 +28,7 @@ from agent.model.times import parse_time
 _MAX_TIME_AHEAD: Final = timedelta(hours=1)
 
 
-class _DependentGroup(NamedTuple):
-    arn: str
-    is_unreadable: bool
-    has_healthy_target: bool
-
-
-def is_load_balancer_target(cluster: ClusterState, claim: NodeClaim | None, node: Node) -> bool:
-    """Return whether load balancers may send requests to the node, so that its drain has to consider them."""
-    if not cluster.snapshot.settings.load_balancer_seconds or node.ready != "True":
-        return False
-    if is_excluded(node) and exclusion_time(cluster, node) is None:
-        return False  # somebody other than Joinery keeps it out of load balancers
-    if claim is not None:
-        if not claim.is_true("Initialized"):
-            return False
-        if cluster.target_groups_of(claim) or target_groups_in(claim.meta):
-            return True
-    # Without node ports, a group that Joinery does not manage may still use the node. That counts if it has no other.
-    return cluster.once(has_node_ports) or _dependent_group(cluster, node) is not None
-
-
-def waits_for_load_balancers(cluster: ClusterState, drain: Drain) -> bool:
-    """Return whether the drain waits for load balancers at all: they may use the node, and it is not dead."""
-    disruption = drain.disruption
-    return not disruption.skips_graceful_drain and is_load_balancer_target(cluster, disruption.claim, drain.node)
+# Exclusion and timing
 
 
 def is_excluded(node: Node) -> bool:
@@ -80,51 +56,6 @@ def joined_groups(drain: Drain) -> tuple[str, ...]:
     return target_groups_in(claim.meta) if claim is not None else ()
 
 
-def why_last_target(
-    cluster: ClusterState, node: Node, also_removed: Collection[str] = (), *, pods_move: bool = False
-) -> str:
-    """Return a message if a target group would have no healthy target without this node, else "".
-
-    The nodes named in ``also_removed`` do not count as targets. With ``pods_move``, any registered target counts,
-    because the pods that answer the health check move to another node, and make that one healthy.
-    """
-    group = _dependent_group(cluster, node, also_removed, pods_move=pods_move)
-    if group is None:
-        return ""
-    if group.is_unreadable:
-        return (
-            f"target group {group_name(group.arn)} cannot be read, so Joinery cannot tell whether the group has a "
-            "healthy target besides this node"
-        )
-    kind = "healthy target" if group.has_healthy_target else "target"
-    return f"target group {group_name(group.arn)} has no other {kind}"
-
-
-def has_other_target(cluster: ClusterState, node: Node, group: TargetGroup) -> bool:
-    """Return whether the group has a healthy target, besides this node, that remains in service."""
-    return _has_other_in_service(cluster, node, group.healthy)
-
-
-def _dependent_group(
-    cluster: ClusterState, node: Node, also_removed: Collection[str] = (), *, pods_move: bool = False
-) -> _DependentGroup | None:
-    """Return the first group whose last target the node is or may be, or None. See ``why_last_target``."""
-    groups = cluster.snapshot.target_groups
-    if not groups or not cluster.snapshot.settings.load_balancer_seconds:
-        return None
-    claim = cluster.claim_of(node.name)
-    instance_id = cluster.instance_id_of_node(node.name)
-    for arn, group in groups.items():
-        is_unreadable = bool(group.fault) and not group.is_gone
-        if is_unreadable and claim is not None and arn in target_groups_in(claim.meta):
-            return _DependentGroup(arn, is_unreadable=True, has_healthy_target=False)
-        serving_ids = _serving_targets(cluster, group)
-        successor_ids = group.registered if pods_move else serving_ids
-        if instance_id in serving_ids and not _has_other_in_service(cluster, node, successor_ids, also_removed):
-            return _DependentGroup(arn, is_unreadable=False, has_healthy_target=bool(group.healthy))
-    return None
-
-
 def nodes_out_of_service(cluster: ClusterState) -> set[str]:
     """Return the names of the nodes that are draining, excluded or NotReady, whatever a health check still says."""
     unusable_nodes = {str(node.name) for node in cluster.snapshot.nodes if is_excluded(node) or node.ready != "True"}
@@ -138,6 +69,76 @@ def draining_nodes(cluster: ClusterState) -> dict[str, NodeDisruption]:
         for disruption, node in all_disruptions(cluster)
         if disruption.drain_started_at is not None
     }
+
+
+# Whether load balancers use a node
+
+
+def is_load_balancer_target(cluster: ClusterState, claim: NodeClaim | None, node: Node) -> bool:
+    """Return whether load balancers may send requests to the node, so that its drain has to consider them."""
+    if not cluster.snapshot.settings.load_balancer_seconds or node.ready != "True":
+        return False  # the waits are turned off, or the node serves nothing
+    if is_excluded(node) and exclusion_time(cluster, node) is None:
+        return False  # somebody other than Joinery keeps it out of load balancers
+    if claim is not None:
+        if not claim.is_true("Initialized"):
+            return False  # it is still starting
+        if cluster.target_groups_of(claim) or target_groups_in(claim.meta):
+            return True  # its EC2NodeClass lists target groups, or its NodeClaim records that it has joined some
+    # Without node ports, the user may still have registered the node in a group. That matters if it is the last target.
+    return cluster.once(has_node_ports) or bool(why_last_target(cluster, node))
+
+
+def waits_for_load_balancers(cluster: ClusterState, drain: Drain) -> bool:
+    """Return whether the drain waits for load balancers at all: they may use the node, and it is not dead."""
+    disruption = drain.disruption
+    return not disruption.skips_graceful_drain and is_load_balancer_target(cluster, disruption.claim, drain.node)
+
+
+# Whether a target group can do without a node
+
+
+def why_last_target(
+    cluster: ClusterState, node: Node, also_removed: Collection[str] = (), *, pods_move: bool = False
+) -> str:
+    """Return a message if the node is, or may be, the last one that serves some target group, else "".
+
+    The nodes named in ``also_removed`` do not count as targets. With ``pods_move``, any registered target counts,
+    because the pods that answer the health check move to another node, and make that one healthy.
+    """
+    if not cluster.snapshot.settings.load_balancer_seconds:
+        return ""
+    instance_id = cluster.instance_id_of_node(node.name)
+    for arn, group in (cluster.snapshot.target_groups or {}).items():
+        if _is_unreadable(group) and _has_joined(cluster, node, arn):
+            return (
+                f"target group {group_name(arn)} cannot be read, so Joinery cannot tell whether the group has a "
+                "healthy target besides this node"
+            )
+        serving_ids = _serving_targets(cluster, group)
+        successor_ids = group.registered if pods_move else serving_ids
+        if instance_id in serving_ids and not _has_other_in_service(cluster, node, successor_ids, also_removed):
+            kind = "healthy target" if group.healthy else "target"
+            return f"target group {group_name(arn)} has no other {kind}"
+    return ""
+
+
+def has_other_healthy_target(cluster: ClusterState, node: Node, group: TargetGroup) -> bool:
+    """Return whether the group has a healthy target, besides this node, that remains in service.
+
+    Use this to leave one group early, which needs proof of a successor. Use ``why_last_target`` to hold up a removal:
+    it does not object if the node serves nothing, or if all targets are unhealthy and others serve too.
+    """
+    return _has_other_in_service(cluster, node, group.healthy)
+
+
+def _is_unreadable(group: TargetGroup) -> bool:
+    return bool(group.fault) and not group.is_gone  # a deleted group needs no target
+
+
+def _has_joined(cluster: ClusterState, node: Node, arn: str) -> bool:
+    claim = cluster.claim_of(node.name)
+    return claim is not None and arn in target_groups_in(claim.meta)
 
 
 def _serving_targets(cluster: ClusterState, group: TargetGroup) -> Collection[str]:
