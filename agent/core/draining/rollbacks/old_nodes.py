@@ -32,10 +32,10 @@ MIN_EMPTY_TIME: Final = timedelta(minutes=15)
 """How long the old node must be empty before it loses its protection. Its pod may only be restarting."""
 
 
-class OldNode(Protocol):
+class OldNodeOperations(Protocol):
     """The operations of a rollback that depend on the kind of node."""
 
-    def may_keep(self) -> bool:
+    def may_cancel_drain(self) -> bool:
         """Return whether Joinery may keep the node unasked. It never overrules the user, or keeps a faulty node."""
 
     def cancel_drain(self, reason: Reason, annotations: Mapping[str, str]) -> Action:
@@ -51,7 +51,7 @@ class OldNode(Protocol):
         """Return how the user can have the node drained again, or None if that is not known yet."""
 
 
-def as_old_node(cluster: ClusterState, node: Node) -> OldNode:
+def old_node_operations(cluster: ClusterState, node: Node) -> OldNodeOperations:
     claim = cluster.claim_of(node.name)
     return _FixedWorker(node) if claim is None else _NodeWithClaim(cluster, node, claim)
 
@@ -59,7 +59,7 @@ def as_old_node(cluster: ClusterState, node: Node) -> OldNode:
 class _FixedWorker(NamedTuple):
     node: Node
 
-    def may_keep(self) -> bool:
+    def may_cancel_drain(self) -> bool:
         if is_cordoned_by_other(self.node, None):
             return False
         replace_state = self.node.meta.labels.get(names.REPLACE_LABEL)
@@ -87,7 +87,7 @@ class _NodeWithClaim(NamedTuple):
     node: Node
     claim: NodeClaim
 
-    def may_keep(self) -> bool:
+    def may_cancel_drain(self) -> bool:
         if is_cordoned_by_other(self.node, self.claim):
             return False
         disruption = disruption_of(self.cluster, self.claim)
@@ -101,11 +101,12 @@ class _NodeWithClaim(NamedTuple):
         return StampClaim(reason, object_ref(self.claim.meta), {**annotations, self._protecting_annotation: "true"})
 
     def clean_up(self, reason: Reason, changed_claims: Collection[str]) -> Action | None:
+        # The user retries by removing the annotation that ``cancel_drain`` has added.
         has_user_retried = self.claim.meta.annotations.get(self._protecting_annotation) != "true"
         if has_user_retried:
             return self._remove_annotations(reason, ROLLBACK_ANNOTATIONS)
         if self._is_settled() and self._is_long_empty(changed_claims):
-            return self._remove_annotations(reason, (*ROLLBACK_ANNOTATIONS, names.DO_NOT_DISRUPT))
+            return self._remove_annotations(reason, (*ROLLBACK_ANNOTATIONS, self._protecting_annotation))
         return None
 
     def retry_advice(self) -> str | None:

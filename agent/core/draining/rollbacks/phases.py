@@ -38,7 +38,7 @@ class Phase(Enum):
 
 
 def phase_of(cluster: ClusterState, old_node: Node) -> Phase:
-    meta = annotated_meta(cluster, old_node)
+    meta = claim_or_node_meta(cluster, old_node)
     if not meta.annotations.get(names.REPLICA_RETURNED_AT):
         return Phase.NOT_BEGUN
     began_at = parse_time_annotation(meta, names.REPLICA_RETURNED_AT)
@@ -47,7 +47,7 @@ def phase_of(cluster: ClusterState, old_node: Node) -> Phase:
     return Phase.RETURNING if is_recent else Phase.OVER
 
 
-def annotated_meta(cluster: ClusterState, node: Node) -> Meta:
+def claim_or_node_meta(cluster: ClusterState, node: Node) -> Meta:
     """Return the metadata that gets the ``ROLLBACK_ANNOTATIONS``: the NodeClaim's, or the Node's if it has none.
 
     A write to the same object cancels the drain, so one write does both.

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from agent.core.draining.rollbacks.old_nodes import as_old_node
-from agent.core.draining.rollbacks.phases import MOVE_UNDONE, annotated_meta
+from agent.core.draining.rollbacks.old_nodes import old_node_operations
+from agent.core.draining.rollbacks.phases import MOVE_UNDONE, claim_or_node_meta
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node
@@ -13,7 +13,7 @@ from agent.model.reasons import Reason
 
 def describe_rollback(cluster: ClusterState, node: Node) -> str:
     """Return a message if the node is not removed because a pod was rolled back to it, else ""."""
-    cause = annotated_meta(cluster, node).annotations.get(names.REPLICA_RETURN_REASON)
+    cause = claim_or_node_meta(cluster, node).annotations.get(names.REPLICA_RETURN_REASON)
     return f"node {node.name} is retained for its pod's rollback, because {cause}" if cause else ""
 
 
@@ -23,6 +23,6 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
         message = describe_rollback(cluster, node)
         if not message:
             continue
-        if (retry := as_old_node(cluster, node).retry_advice()) is not None:
+        if (retry := old_node_operations(cluster, node).retry_advice()) is not None:
             reason = Reason(MOVE_UNDONE, f"{message}; fix the cause, and retry: {retry}")
             yield Notice("Node", node.name, reason, uid=node.meta.uid)

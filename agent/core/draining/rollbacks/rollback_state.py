@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from agent.core.draining.hand_overs.released_pods import released_predecessor
-from agent.core.draining.rollbacks.old_nodes import as_old_node
+from agent.core.draining.rollbacks.old_nodes import old_node_operations
 from agent.core.draining.rollbacks.phases import Phase, phase_of
 from agent.core.draining.workloads.move_records import single_replicas_by_old_node
 from agent.core.draining.workloads.workload_replicas import replicas_of
@@ -101,7 +101,7 @@ def _should_roll_back(cluster: ClusterState, pod: Pod, old_node: Node) -> bool:
 
     match phase_of(cluster, old_node):
         case Phase.NOT_BEGUN:
-            return _has_failed_to_start(cluster, pod) and as_old_node(cluster, old_node).may_keep()
+            return _has_failed_to_start(cluster, pod) and old_node_operations(cluster, old_node).may_cancel_drain()
         case Phase.RETURNING:
             return True
         case Phase.OVER:

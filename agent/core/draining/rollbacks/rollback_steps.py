@@ -6,12 +6,15 @@
 2. The node on which the pod has failed is cordoned (``rollback_cordons``).
 3. The pod is evicted. If kube-scheduler then tries a third node, steps 2 and 3 repeat there.
 4. The old node stays protected from drains until the user tries again, or until it is empty.
+
+Only one old node at a time takes pods back, but rollbacks to others can be waiting. For example, pod A goes back to
+node 1, and on its way fails on node 2, which is cordoned. If node 2 is pod B's old node, it is uncordoned at B's turn.
 """
 
 from collections.abc import Collection, Iterator
 
-from agent.core.draining.rollbacks.old_nodes import as_old_node
-from agent.core.draining.rollbacks.phases import MOVE_UNDONE, Phase, annotated_meta, phase_of
+from agent.core.draining.rollbacks.old_nodes import old_node_operations
+from agent.core.draining.rollbacks.phases import MOVE_UNDONE, Phase, claim_or_node_meta, phase_of
 from agent.core.draining.rollbacks.rollback_state import ReplicaRollback, RollbackState, current_rollbacks
 from agent.core.lifecycle.cordoning.cordon_requests import UNCHANGED, CordonRequest, CordonState
 from agent.core.state.cluster import ClusterState, nodes_by_name
@@ -33,25 +36,26 @@ def rollback_actions(cluster: ClusterState, changed_claims: Collection[str]) -> 
     """
     state = cluster.once(current_rollbacks)
     if state.to_begin:
-        yield _cancel_drain(cluster, state.to_begin[0])  # they all have the same old node
+        yield _cancel_drain(cluster, state.to_begin[0])  # step 1, once for their common old node
     for rollback in state.begun:
         failed_node = _node_to_leave(cluster, rollback)
-        if failed_node is not None and failed_node.unschedulable:
-            yield _eviction(cluster, rollback, failed_node)
-    yield from _clean_ups(cluster, changed_claims)
+        if failed_node is not None and failed_node.unschedulable:  # the cordon of step 2 shows in a later cycle
+            yield _eviction(cluster, rollback, failed_node)  # step 3
+    yield from _clean_ups(cluster, changed_claims)  # the end of step 4
 
 
 def rollback_cordons(cluster: ClusterState) -> dict[str, CordonRequest]:
-    """Return the cordons that keep a pod off the nodes where it has failed, by node name.
+    """Return the cordons of step 2, which keep a pod off the nodes where it has failed, by node name.
 
-    A rollback's cordon is lifted as soon as its node is not in the result.
+    A rollback's cordon is lifted as soon as its node is not in the result. While Joinery is paused, a rollback that
+    has begun keeps its cordons (``is_held_by_pause``).
     """
     state = cluster.once(current_rollbacks)
     if not (state.is_in_progress or state.is_held_by_pause):
         return {}
     lifted = _nodes_to_uncordon(state)
     kept = {name: UNCHANGED for name in _nodes_cordoned_by_rollbacks(cluster) if name not in lifted}
-    return kept | _new_cordons(cluster, state)
+    return kept | _new_cordons(cluster, state)  # only for uncordoned nodes, so none undoes a lifting
 
 
 def _nodes_cordoned_by_rollbacks(cluster: ClusterState) -> Iterator[str]:
@@ -61,9 +65,9 @@ def _nodes_cordoned_by_rollbacks(cluster: ClusterState) -> Iterator[str]:
 
 
 def _nodes_to_uncordon(state: RollbackState) -> set[str]:
-    """Return the old node that takes pods back now. It is cordoned if another rollback's pod has failed there."""
+    """Return the name of the old node whose turn it is, or nothing. In the module's example, that is node 2."""
     if state.awaits_recreated_pod:
-        return set()  # that other rollback may only be between two pods, and its next one must not get this node
+        return set()  # pod A is evicted and not recreated yet, so its turn is not over, and it must not get node 2
     return {rollback.old_node.name for rollback in state.begun}
 
 
@@ -82,7 +86,7 @@ def _cancel_drain(cluster: ClusterState, rollback: ReplicaRollback) -> Action:
     cause = f"pod {pod.key} could not start on node {pod.node_name}; the kubelet said {quote_output(pod.waiting)}"
     reason = Reason(MOVE_UNDONE, f"node {old_node.name} is not removed, because {cause}")
     annotations = {names.REPLICA_RETURN_REASON: cause, names.REPLICA_RETURNED_AT: rfc3339(cluster.snapshot.now)}
-    return as_old_node(cluster, old_node).cancel_drain(reason, annotations)
+    return old_node_operations(cluster, old_node).cancel_drain(reason, annotations)
 
 
 def _node_to_leave(cluster: ClusterState, rollback: ReplicaRollback) -> Node | None:
@@ -95,7 +99,7 @@ def _node_to_leave(cluster: ClusterState, rollback: ReplicaRollback) -> Node | N
 
 def _is_back_in_service(cluster: ClusterState, old_node: Node) -> bool:
     """Return whether the cancellation of the node's drain has taken effect, so that it accepts pods again."""
-    is_being_deleted = annotated_meta(cluster, old_node).deleted_at is not None
+    is_being_deleted = claim_or_node_meta(cluster, old_node).deleted_at is not None
     return not (is_being_deleted or old_node.unschedulable or old_node.is_disrupted)
 
 
@@ -110,7 +114,7 @@ def _rollback_reason(rollback: ReplicaRollback) -> Reason:
 
 def _eviction(cluster: ClusterState, rollback: ReplicaRollback, failed_node: Node) -> EvictPod:
     claim = cluster.claim_of(failed_node.name)
-    claim_name = claim.name if claim is not None else ClaimName("")
+    claim_name = claim.name if claim is not None else ClaimName("")  # a node that Joinery did not launch has none
     # No PodDisruptionBudget is checked, because none guards a pod in the phase Pending.
     return EvictPod(_rollback_reason(rollback), object_ref(rollback.pod.meta), failed_node.name, claim_name)
 
@@ -121,5 +125,5 @@ def _clean_ups(cluster: ClusterState, changed_claims: Collection[str]) -> Iterat
         if phase_of(cluster, node) is Phase.NOT_BEGUN:
             continue
         reason = Reason(MOVE_UNDONE, f"the pods of node {node.name} may be moved again")
-        if (action := as_old_node(cluster, node).clean_up(reason, changed_claims)) is not None:
+        if (action := old_node_operations(cluster, node).clean_up(reason, changed_claims)) is not None:
             yield action
