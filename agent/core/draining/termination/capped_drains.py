@@ -3,6 +3,9 @@
 The caps are the settings maxNodes and maxPricePerHour. A draining node counts against them, so no node is launched for
 its own pods or for pending ones. A *suspended* drain evicts nothing, and its node accepts pods again. It resumes once
 one of its own pods can move, or its deadline is near.
+
+``drain.placements.capped`` has the keys of all pods that a cap denies a new node: the drain's own, and any others.
+``drain.placements.unschedulable`` has a message for each of them.
 """
 
 from datetime import datetime, timedelta
@@ -14,6 +17,7 @@ from agent.core.draining import delay_warnings
 from agent.core.draining.drain_state import Drain, DrainBlocker, wait_timeout
 from agent.core.draining.next_evictions import due_pods
 from agent.core.draining.suspended_drains import is_drain_suspended, suspend_drain_step
+from agent.core.lifecycle.cordoning.cordon_requests import CordonRequest
 from agent.core.lifecycle.cordoning.cordons import is_drain_request_applied
 from agent.core.lifecycle.reconcile_results import ReconcileResult
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity
@@ -25,46 +29,56 @@ from agent.model.plan import Notice
 from agent.model.reasons import Reason
 
 _RESUME_BEFORE_DEADLINE: Final = timedelta(minutes=30)
+_CONDITION_REASON: Final = "Reopened"
+"""The reason that the NodeClaim's condition Drained shows during the suspension."""
 
 
 def suspension_step(cluster: ClusterState, claim: NodeClaim, drain: Drain) -> ReconcileResult | None:
     """Return the step that suspends the drain or keeps it suspended, or None if the drain goes on."""
-    stuck_pod = _pod_stuck_at_cap(cluster, drain)
-    if stuck_pod is None or not _should_suspend(cluster, claim, drain):
+    if not drain.placements.capped or not _may_suspend(cluster, claim, drain):
         return None
+    stuck_pod = _pod_stuck_at_cap(cluster, drain)
+    if stuck_pod is None:
+        return None
+    # A pending pod is needed only to begin the suspension. After the uncordon, that pod is no longer pending.
+    if not is_drain_suspended(claim) and not _fits_capped_pending_pod(cluster, claim, drain):
+        return None
+
     message = (
         f"the drain of node {drain.node.name} is paused until its own pods can run elsewhere; meanwhile, the node "
         "accepts pods that a capacity limit has kept pending"
     )
-    step = suspend_drain_step(claim, Reason("DisruptionBlocked", message), "Reopened")
-    accepts_pods = not step.actions and is_drain_request_applied(cluster, drain.node, step.cordon_request)
-    if not accepts_pods:
-        return step
+    step = suspend_drain_step(claim, Reason("DisruptionBlocked", message), _CONDITION_REASON)
+    if not _has_suspension_taken_effect(cluster, claim, drain, step.cordon_request):
+        return step  # the warning would not be true yet, and the pending write leads to another cycle
     return replace(step, notices=_warnings(cluster, drain, stuck_pod), next_at=_resume_at(drain))
 
 
-def _pod_stuck_at_cap(cluster: ClusterState, drain: Drain) -> Pod | None:
-    """Return one of the pods that are next to be evicted, if a cap denies all of them a new node; else None."""
-    if not drain.placements.capped:
-        return None
+def _may_suspend(cluster: ClusterState, claim: NodeClaim, drain: Drain) -> bool:
+    """Return whether the kind of drain, the time and the node's cordon allow a suspension."""
     is_demanded_by_user = drain.disruption.may_leave_pods_pending
     if drain.evicts_stranded_pods or drain.disruption.skips_graceful_drain or is_demanded_by_user:
-        return None  # a node that is removed in any case takes no new pods
-    next_pods = [pod for pod in due_pods(cluster, drain) if needs_replacement_capacity(cluster, pod)]
-    if next_pods and all(pod.key in drain.placements.capped for pod in next_pods):
-        return next_pods[0]
-    return None
-
-
-def _should_suspend(cluster: ClusterState, claim: NodeClaim, drain: Drain) -> bool:
+        return False  # a node that is removed in any case takes no new pods
     now = cluster.snapshot.now
     resume_at = _resume_at(drain)
     is_too_early = now < drain.began_at + wait_timeout(cluster)
     is_too_late = resume_at is not None and now >= resume_at
-    if is_too_early or is_too_late or is_cordoned_by_other(drain.node, claim):
-        return False
-    # A pending pod is needed only to begin the suspension. After the uncordon, that pod is no longer pending.
-    return is_drain_suspended(claim) or _fits_capped_pending_pod(cluster, claim, drain)
+    return not (is_too_early or is_too_late or is_cordoned_by_other(drain.node, claim))
+
+
+def _has_suspension_taken_effect(
+    cluster: ClusterState, claim: NodeClaim, drain: Drain, uncordon: CordonRequest
+) -> bool:
+    """Return whether the NodeClaim records the suspension, and the Node has lost its cordon and taint."""
+    return is_drain_suspended(claim) and is_drain_request_applied(cluster, drain.node, uncordon)
+
+
+def _pod_stuck_at_cap(cluster: ClusterState, drain: Drain) -> Pod | None:
+    """Return one of the pods that are next to be evicted, if a cap denies all of them a new node; else None."""
+    next_pods = [pod for pod in due_pods(cluster, drain) if needs_replacement_capacity(cluster, pod)]
+    if next_pods and all(pod.key in drain.placements.capped for pod in next_pods):
+        return next_pods[0]
+    return None
 
 
 def _fits_capped_pending_pod(cluster: ClusterState, claim: NodeClaim, drain: Drain) -> bool:
