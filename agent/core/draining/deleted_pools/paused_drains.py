@@ -24,7 +24,9 @@ from agent.model.reasons import Reason
 from agent.model.times import earliest_after
 
 
-def waiting_step(cluster: ClusterState, claim: NodeClaim, drain: Drain, due: Sequence[Pod]) -> ReconcileResult | None:
+def deleted_pool_pause_step(
+    cluster: ClusterState, claim: NodeClaim, drain: Drain, due: Sequence[Pod]
+) -> ReconcileResult | None:
     """Return the step that pauses the drain of a deleted NodePool's node, or None if the drain should go on.
 
     ``due`` are the pods that are next to be evicted. The drain pauses only if none of them has a node to go to.

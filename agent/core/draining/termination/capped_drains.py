@@ -33,7 +33,7 @@ _CONDITION_REASON: Final = "Reopened"
 """The reason that the NodeClaim's condition Drained shows during the suspension."""
 
 
-def suspension_step(cluster: ClusterState, claim: NodeClaim, drain: Drain) -> ReconcileResult | None:
+def capped_pause_step(cluster: ClusterState, claim: NodeClaim, drain: Drain) -> ReconcileResult | None:
     """Return the step that suspends the drain or keeps it suspended, or None if the drain goes on."""
     if not drain.placements.capped or not _may_suspend(cluster, claim, drain):
         return None

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from msgspec.structs import replace
 
 from agent.core.draining import longhorn_turns
-from agent.core.draining.deleted_pools.paused_drains import waiting_step
+from agent.core.draining.deleted_pools.paused_drains import deleted_pool_pause_step
 from agent.core.draining.drain_state import Drain
 from agent.core.draining.drain_steps import DrainPlanner
 from agent.core.draining.evictions.not_ready_pause import not_ready_pause_step
@@ -33,14 +33,14 @@ from agent.model.reasons import Reason
 
 
 class _Isolation(Enum):
-    """How a draining node is cut off. It is tainted in each case."""
+    """How a draining node is cut off. ``_cordon_request`` asks for it, and ``_is_ready_for_evictions`` checks it."""
 
     IN_LOAD_BALANCERS = auto()
-    """Cordoned, but it has to keep its traffic for now."""
+    """Cordoned, not excluded. Its taint is joinery.sh/disrupting, because load balancers react to Karpenter's."""
     FULL = auto()
-    """Cordoned, and excluded from load balancers."""
+    """Cordoned, excluded from load balancers, and tainted with karpenter.sh/disrupted."""
     LONGHORN_TURN = auto()
-    """Excluded, but not cordoned, so that Longhorn takes it for a node that stays.
+    """As FULL, but not cordoned, so that Longhorn takes it for a node that stays.
 
     If all nodes with a volume's replicas were cordoned at once, they would wait for each other. So they take turns.
     """
@@ -53,7 +53,7 @@ def drain_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, no
     """
     drain = drains.by_node[node.name]
     if (pause := _pause_step(cluster, claim, drain)) is not None:
-        return pause
+        return pause  # it leaves the cordon as it is, unless it has its own request to lift it
 
     isolation = _desired_isolation(cluster, drains, drain)
     cordon_request = _cordon_request(node, isolation)
@@ -65,18 +65,21 @@ def drain_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, no
 
     step = drains.step(drain)
     if step is None:
-        return None
-    # The Node shows the taint by now, so this condition's time serves as ``NodeDisruption.cordoned_at``.
+        return None  # the node stays cordoned and tainted
+    # The taint keeps pods off by now, so this condition's time records since when kube-scheduler has avoided the node.
     actions = (*step.actions, *set_condition(claim, "Drained", "Unknown", "Draining"))
     return replace(step, actions=actions, cordon_request=cordon_request)
 
 
 def _pause_step(cluster: ClusterState, claim: NodeClaim, drain: Drain) -> ReconcileResult | None:
     """Return a step if the drain has to pause, which means that it evicts nothing, or None if it goes on."""
-    step = not_ready_pause_step(cluster, drain)
-    if step is None and drain.disruption.waits_after_pool_deletion:
-        step = waiting_step(cluster, claim, drain, due_pods(cluster, drain))
-    return capped_drains.suspension_step(cluster, claim, drain) if step is None else step
+    if (step := not_ready_pause_step(cluster, drain)) is not None:
+        return step  # the node is NotReady, and may recover
+    if drain.disruption.waits_after_pool_deletion:
+        step = deleted_pool_pause_step(cluster, claim, drain, due_pods(cluster, drain))
+        if step is not None:
+            return step  # its NodePool is deleted, and its pods have no other node
+    return capped_drains.capped_pause_step(cluster, claim, drain)  # maxNodes or maxPricePerHour denies them a node
 
 
 def _desired_isolation(cluster: ClusterState, drains: DrainPlanner, drain: Drain) -> _Isolation:
@@ -86,6 +89,7 @@ def _desired_isolation(cluster: ClusterState, drains: DrainPlanner, drain: Drain
 
 
 def _cordon_request(node: Node, isolation: _Isolation) -> CordonRequest:
+    """Return the request. Its ``CordonState`` decides the exclusion, and with it the kind of taint."""
     reason = Reason("ClaimDeleted", f"node {node.name} is being drained")
     match isolation:
         case _Isolation.IN_LOAD_BALANCERS:
@@ -100,20 +104,22 @@ def _cordon_request(node: Node, isolation: _Isolation) -> CordonRequest:
 def _is_ready_for_evictions(node: Node, isolation: _Isolation) -> bool:
     match isolation:
         case _Isolation.IN_LOAD_BALANCERS:
-            # Load balancers drop a node with DISRUPTED_TAINT, so this one gets another. ``is_disrupted`` covers both.
-            return node.is_disrupted and node.unschedulable
+            return node.is_disrupted and node.unschedulable  # it has either of the two taints, and the cordon
         case _Isolation.FULL | _Isolation.LONGHORN_TURN:
-            # The cordon is not required, because it comes and goes with the turns.
+            # The taint is enough to keep pods off. The cordon comes and goes with Longhorn's turns.
             return node.has_taint(names.DISRUPTED_TAINT) and is_excluded(node)
 
 
 def _unrecorded_deadline(claim: NodeClaim, drain: Drain) -> datetime | None:
-    """Return the drain's deadline if it has yet to be written on the NodeClaim, else None."""
+    """Return the drain's deadline if it has yet to be written on the NodeClaim, else None.
+
+    Later cycles read the deadline from that annotation, so one that may still go away is not written.
+    """
     disruption = drain.disruption
-    # These two kinds of deadline are not recorded, because they can go away. A consolidation has one only while
-    # something else sets it, such as a node's failure. A deleted pool's node loses it when a pod loses its target node.
-    if disruption.policy.is_consolidation or disruption.waits_after_pool_deletion:
-        return None
+    if disruption.policy.is_consolidation:
+        return None  # it has a deadline only while something else sets one, such as the node's failure
+    if disruption.waits_after_pool_deletion:
+        return None  # it loses its deadline when one of its pods loses its target node
     if disruption.deadline == parse_time_annotation(claim.meta, names.TERMINATION_TIMESTAMP):
         return None
     return disruption.deadline
