@@ -21,7 +21,6 @@ from agent.core.draining.workloads.service_endpoints import (
     takes_requests_at,
 )
 from agent.core.draining.workloads.workload_recovery import WorkloadReplicas, is_unready_statefulset_pod, last_change
-from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.core.state.state_nodes import state_nodes_of
@@ -39,7 +38,7 @@ class ReplicaCount(NamedTuple):
     expected: int
     """How many replicas should serve. This includes those that have not been created yet."""
     serving: int
-    """How many get requests now. The queued replicas count, even if their evictions have begun."""
+    """How many get requests now. A queued replica counts until it terminates, because the queue limits evictions."""
     is_single: bool
     """Whether at most one replica can run, even after the drain. Its eviction then always leaves none that serves."""
     is_halted: bool
@@ -51,7 +50,7 @@ class ReplicaCount(NamedTuple):
 
 
 class _State(Enum):
-    """What a pod contributes to its workload. Only the first two states count as ``ReplicaCount.expected``."""
+    """What a pod contributes to its workload. A pod in one of the last three states is not expected to serve."""
 
     SERVING = auto()
     AWAITED = auto()
@@ -73,6 +72,7 @@ class _Status(NamedTuple):
 class _Context(NamedTuple):
     """What is the same for all pods of the workload."""
 
+    replicas: WorkloadReplicas
     drain: Drain
     """The replicas may be on several nodes. The drain of the first one in the queue stands for all."""
     first_drain_began_at: datetime
@@ -88,6 +88,7 @@ def count_replicas(
     now = cluster.snapshot.now
     drain = queue[0].drain
     context = _Context(
+        replicas=replicas,
         drain=drain,
         first_drain_began_at=min(candidate.drain.began_at for candidate in queue),
         queued_keys={candidate.pod.key for candidate in queue},
@@ -96,19 +97,30 @@ def count_replicas(
     statuses = [_status_of(cluster, context, pod) for pod in replicas.pods]
     counts = Counter(status.state for status in statuses)
 
-    has_lasting_pending_pod = counts[_State.LEFT_PENDING] > 0 or counts[_State.SPREAD_BLOCKED] > 0
-    # A StatefulSet creates no pod after a pending one.
-    never_created = replicas.missing_count if has_lasting_pending_pod else 0
-    possible_after_drain = replicas.expected_count - never_created - counts[_State.LEFT_PENDING]
     stalls_at = last_change(replicas, context.first_drain_began_at) + wait_timeout(cluster)
     return ReplicaCount(
-        expected=possible_after_drain - counts[_State.SPREAD_BLOCKED] - counts[_State.TIMED_OUT],
+        expected=_expected_now(replicas, counts),
         serving=counts[_State.SERVING],
-        is_single=possible_after_drain <= 1,
-        is_halted=replicas.lacks_replacement and not has_lasting_pending_pod and stalls_at <= now,
+        is_single=_possible_after_drain(replicas, counts) <= 1,
+        is_halted=replicas.lacks_replacement and not _has_lasting_pending_pod(counts) and stalls_at <= now,
         stalls_at=stalls_at,
         changes_at=earliest_after(now, *(status.changes_at for status in statuses)),
     )
+
+
+def _expected_now(replicas: WorkloadReplicas, counts: Counter[_State]) -> int:
+    return _possible_after_drain(replicas, counts) - counts[_State.SPREAD_BLOCKED] - counts[_State.TIMED_OUT]
+
+
+def _possible_after_drain(replicas: WorkloadReplicas, counts: Counter[_State]) -> int:
+    """Return how many replicas the workload wants, less those that will not run even when the node is gone."""
+    # A StatefulSet creates no pod after a pending one. The missing pods of other kinds are given up in the same way.
+    never_created = replicas.missing_count if _has_lasting_pending_pod(counts) else 0
+    return replicas.expected_count - never_created - counts[_State.LEFT_PENDING]
+
+
+def _has_lasting_pending_pod(counts: Counter[_State]) -> bool:
+    return counts[_State.LEFT_PENDING] > 0 or counts[_State.SPREAD_BLOCKED] > 0
 
 
 def _status_of(cluster: ClusterState, context: _Context, pod: Pod) -> _Status:
@@ -119,42 +131,42 @@ def _status_of(cluster: ClusterState, context: _Context, pod: Pod) -> _Status:
         if _is_blocked_by_spread(cluster, context.drain, pod):
             return _Status(_State.SPREAD_BLOCKED)
     if is_being_evicted(cluster, pod) and pod.key not in context.queued_keys:
-        return _Status(_State.AWAITED)  # it left the queue if its target node went to another pod, but is still evicted
+        # It has left the queue since its eviction began, as when another pod took its target node. It will still stop.
+        return _Status(_State.AWAITED)
 
     if (serves_at := takes_requests_at(cluster, pod, context.drain.node)) is not None:
         return _Status(_State.SERVING) if serves_at <= now else _Status(_State.AWAITED, serves_at)
-    if (times_out_at := _timeout_of(cluster, context, pod)) is not None:
-        return _Status(_State.TIMED_OUT) if times_out_at <= now else _Status(_State.AWAITED, times_out_at)
-    return _Status(_State.AWAITED)
-
-
-def _timeout_of(cluster: ClusterState, context: _Context, pod: Pod) -> datetime | None:
-    """Return when the drain stops waiting for a replica that does not serve, or None if it never stops."""
     created_at = pod.meta.created_at
-    if not is_active(pod) or created_at is None:
-        return None
-    if is_unready_statefulset_pod(pod) and not context.leaves_pods_pending:
-        return None  # it may be needed for a quorum, which is moot only if members are left pending anyway
-    if _may_be_fault_of_drain(cluster, pod, is_newer_than_drain=created_at >= context.first_drain_began_at):
-        return None
+    if created_at is None or _is_awaited_indefinitely(cluster, context, pod, created_at):
+        return _Status(_State.AWAITED)
+    times_out_at = _waiting_since(cluster, pod, created_at) + wait_timeout(cluster)
+    return _Status(_State.TIMED_OUT) if times_out_at <= now else _Status(_State.AWAITED, times_out_at)
 
-    # A pod that has long been Pending gets time to start on its new node.
+
+def _is_awaited_indefinitely(cluster: ClusterState, context: _Context, pod: Pod, created_at: datetime) -> bool:
+    """Return whether a pod that does not serve never times out: it is ending, vital, or may be broken by a drain."""
+    if not is_active(pod):
+        return True  # its replacement is awaited
+    if is_unready_statefulset_pod(pod) and not context.leaves_pods_pending:
+        return True  # it may be needed for a quorum, which is moot only if members are left pending anyway
+    if not pod.ready and _has_recovered_from_evictions(context.replicas):
+        return False  # for example, 2 of 3 were Ready before and are now, so the drain has not broken the third
+    if created_at >= context.first_drain_began_at:
+        return True  # it may have failed because of this drain
+    # An earlier drain may have broken its replacement pod, unless that pod's node has left the load balancers since.
+    return context.replicas.is_replacement(pod) and not is_cut_off_from_load_balancers(cluster, pod)
+
+
+def _has_recovered_from_evictions(replicas: WorkloadReplicas) -> bool:
+    """Return whether Joinery has recently evicted pods of the workload, and as many are Ready again as before."""
+    return bool(replicas.moves) and not replicas.lacks_replacement
+
+
+def _waiting_since(cluster: ClusterState, pod: Pod, created_at: datetime) -> datetime:
+    """Return when the pod's timeout began. One that has long been Pending gets time to start on its new node."""
     claim = cluster.claim_of(pod.node_name or "")
     node_joined_at = claim.changed_at("Registered") if claim is not None else None
-    waiting_since = max(pod.ready_since or created_at, node_joined_at or created_at)
-    return waiting_since + wait_timeout(cluster)
-
-
-def _may_be_fault_of_drain(cluster: ClusterState, pod: Pod, *, is_newer_than_drain: bool) -> bool:
-    """Return whether this drain, or an earlier one, may be why the pod does not serve."""
-    replicas = replicas_of(cluster, pod.owner_uid)
-    has_regained_ready_count = bool(replicas.moves) and not replicas.lacks_replacement
-    if has_regained_ready_count and not pod.ready:
-        return False  # even without this pod, as many are ready as before the evictions, so one was broken then too
-    if is_newer_than_drain:
-        return True
-    # A replacement from an earlier drain counts too, unless its own node has left the load balancers since.
-    return replicas.is_replacement(pod) and not is_cut_off_from_load_balancers(cluster, pod)
+    return max(pod.ready_since or created_at, node_joined_at or created_at)
 
 
 def _is_blocked_by_spread(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
