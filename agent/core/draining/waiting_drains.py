@@ -46,7 +46,7 @@ def is_exempt_from_budgets(cluster: ClusterState, claim: NodeClaim) -> bool:
     if wait is _Wait.EMPTIED:
         # Until kube-scheduler has tried the replacement of a single replica from this node, the capacity that it
         # will take still looks free. The next node might then be removed without a replacement.
-        return drain.node.name not in cluster.once(awaited_replacements.unplanned_replacement_deadlines)
+        return drain.node.name not in cluster.once(awaited_replacements.nodes_with_unplanned_replacement)
     return wait in {_Wait.PARTLY_RETAINED, _Wait.PROTECTED_PODS}
 
 

@@ -49,10 +49,10 @@ def single_database_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> Dr
     if disruption.is_reclaimed or disruption.skips_graceful_drain or disruption.may_leave_pods_pending:
         return None
     unready_replacement = cluster.once(awaited_replacements.find_unready_replacement)
-    # Until when to wait for replacement pods that are about to take capacity which still looks free.
-    unplanned_deadlines = cluster.once(awaited_replacements.unplanned_replacement_deadlines)
+    # None unless a replacement pod is about to take capacity which still looks free.
+    recheck_at = cluster.once(awaited_replacements.unplanned_replacement_recheck_at)
     is_rolling_back = cluster.once(current_rollbacks).is_in_progress
-    awaits_other_pod = unready_replacement or unplanned_deadlines or is_rolling_back
+    awaits_other_pod = unready_replacement or recheck_at or is_rolling_back
     if not awaits_other_pod or not replica_roles.may_be_single_database(cluster, pod):
         return None
 
@@ -73,7 +73,7 @@ def single_database_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> Dr
         f"pod {pod.key} is not evicted until the replacements of recently evicted pods are scheduled, because they may "
         "need the same capacity"
     )
-    return DrainBlocker(message, next_at=min(unplanned_deadlines.values()))
+    return DrainBlocker(message, next_at=recheck_at)
 
 
 def only_replica_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:

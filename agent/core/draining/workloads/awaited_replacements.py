@@ -1,10 +1,12 @@
-"""Finds the replacement pods that Joinery still waits for, and says how long it waits.
+"""Finds the replacement pods that Joinery still waits for after an eviction, and says how long it waits.
 
-Between an eviction and the binding of the replacement pod, the capacity that this pod needs looks free. Other drains
-and consolidation must not take it.
+Until such a pod is bound, the capacity that it needs looks free. So plans reserve it
+(``terminating_without_replacement``), consolidation pauses (``consolidation_paused_until``), and other drains wait
+(``nodes_with_unplanned_replacement``, ``unplanned_replacement_recheck_at``). Once it is bound, Joinery waits for it
+only to learn whether new nodes work (``find_unready_replacement``).
 
-Evicting a controller's pods is a *move*. Pods that it creates from the move's ``start`` to its ``end`` are
-replacements. The end is far in the future while evictions go on, and afterward a few minutes past the last one.
+Evicting a controller's pods is a *move*. Its ``end`` is a deadline for the replacements to be created: six minutes
+after the last eviction. Until that eviction, a time far in the future stands in.
 
 * A workload is *between pods* if an evicted pod is gone, and its replacement is not created yet.
 * A replacement is *unplanned* if its workload is between pods, or kube-scheduler has not tried to schedule it yet.
@@ -19,7 +21,7 @@ from agent.core.draining.workloads.workload_recovery import WorkloadReplicas, la
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.displaced_pods import needs_replacement_capacity
 from agent.core.scheduling.pod_classification import is_active
-from agent.core.state.cluster import ClusterState
+from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.core.state.removals import all_disruptions
 from agent.model.inputs.stored_state import MovePeriod
 from agent.model.kubernetes import Pod
@@ -37,15 +39,18 @@ def terminating_without_replacement(cluster: ClusterState) -> Iterator[Pod]:
 
 
 def _is_replaced_once_gone(cluster: ClusterState, pod: Pod) -> bool:
-    was_on_removed_node = pod.node_name is not None and pod.node_name not in cluster.once(_nodes_not_being_removed)
+    is_on_leaving_node = pod.node_name is not None and _is_gone_or_being_removed(cluster, pod.node_name)
     is_ending = not is_active(pod)
     is_replaced_early = pod.owner_kind == "ReplicaSet"  # as soon as the pod begins to terminate
-    return was_on_removed_node and is_ending and not is_replaced_early and needs_replacement_capacity(cluster, pod)
+    return is_on_leaving_node and is_ending and not is_replaced_early and needs_replacement_capacity(cluster, pod)
 
 
-def _nodes_not_being_removed(cluster: ClusterState) -> set[str]:
-    being_removed = {node.name for _disruption, node in all_disruptions(cluster)}
-    return {node.name for node in cluster.snapshot.nodes if node.name not in being_removed}
+def _is_gone_or_being_removed(cluster: ClusterState, node_name: str) -> bool:
+    return node_name not in cluster.once(nodes_by_name) or node_name in cluster.once(_nodes_being_removed)
+
+
+def _nodes_being_removed(cluster: ClusterState) -> set[str]:
+    return {node.name for _disruption, node in all_disruptions(cluster)}
 
 
 def find_unready_replacement(cluster: ClusterState) -> Pod | None:
@@ -65,19 +70,23 @@ def find_unready_replacement(cluster: ClusterState) -> Pod | None:
     return None
 
 
-def unplanned_replacement_deadlines(cluster: ClusterState) -> dict[str | None, datetime]:
-    """Return until when to wait for unplanned replacements, by the node that a single replica was evicted from.
+def nodes_with_unplanned_replacement(cluster: ClusterState) -> set[str]:
+    """Return the nodes from which a single replica was evicted whose unplanned replacement is still awaited."""
+    old_nodes = (_old_node_of(cluster, owner_uid) for owner_uid, _ in _owners_with_unplanned_replacement(cluster))
+    return set(filter(None, old_nodes))
 
-    All other workloads have the key None. Of several times for one key any will do, because callers use it only to
-    schedule their next check, and the key stays until the last of these waits has ended.
-    """
-    records = cluster.snapshot.configmap.stored.replicas_before_drain
-    wait_until_by_node: dict[str | None, datetime] = {}
-    for owner_uid, wait_until in _owners_with_unplanned_replacement(cluster):
-        record = records.get(owner_uid)
-        old_node = record.node if record is not None and record.node else None
-        wait_until_by_node[old_node] = wait_until
-    return wait_until_by_node
+
+def unplanned_replacement_recheck_at(cluster: ClusterState) -> datetime | None:
+    """Return None if no unplanned replacement is awaited. Else return when one of the waits ends; others may go on."""
+    waits = _owners_with_unplanned_replacement(cluster)
+    one_end_per_node = {_old_node_of(cluster, owner_uid): wait_until for owner_uid, wait_until in waits}
+    return min(one_end_per_node.values(), default=None)
+
+
+def _old_node_of(cluster: ClusterState, owner_uid: str) -> str | None:
+    """Return the node that the controller's pod was evicted from. It is recorded only for a single replica."""
+    record = cluster.snapshot.configmap.stored.replicas_before_drain.get(owner_uid)
+    return record.node if record is not None and record.node else None
 
 
 def consolidation_paused_until(cluster: ClusterState) -> datetime | None:
@@ -106,9 +115,9 @@ def _owners_with_unplanned_replacement(cluster: ClusterState) -> Iterator[tuple[
 def _wait_end(cluster: ClusterState, replicas: WorkloadReplicas, move: MovePeriod) -> datetime:
     """Return when to give up on an unplanned replacement, which may never come."""
     if replicas.pods:
-        # While a drain is stuck, the move's end stays far in the future. So count from the workload's last change too.
+        # The drain may be stuck before its last eviction. So also give up one timeout after the pods last changed.
         return min(move.end, last_change(replicas, move.start) + wait_timeout(cluster))
     if replicas.desired_count is None:
-        # An operator's workload without pods may have been deleted, so it gets only a short time to show a new pod.
+        # An operator's workload without pods may have been deleted. It gets three of the six minutes to show a pod.
         return operator_timeout_at(move.end)
-    return move.end  # the controller is known to want a pod
+    return move.end  # the controller is known to want a pod, so it gets all six
