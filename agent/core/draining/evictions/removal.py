@@ -49,8 +49,9 @@ def _forced_deletions(drain: Drain, now: datetime) -> Iterator[DeletePod]:
         delete_at = deletion_time(drain.disruption, pod)
         if delete_at is None or now < delete_at or pod in drain.spared_pods:
             continue
-        if pod.meta.deleted_at is not None and pod.meta.deleted_at <= max(deadline, now + TIMESTAMP_PRECISION):
-            continue  # it is already terminating, and its grace period ends in time
+        grace_ends_at = pod.meta.deleted_at
+        if grace_ends_at is not None and grace_ends_at <= max(deadline, now + TIMESTAMP_PRECISION):
+            continue  # it is already terminating, and ends by the deadline or within a second
         # For a pod that is already terminating, Kubernetes counts a new grace period from the first deletion.
         seconds_to_deadline = int((deadline - deletion_requested_at(pod, now)).total_seconds())
         # Zero would remove the object at once, and a StatefulSet would start a second copy beside the running one.

@@ -35,9 +35,8 @@ def end_releases(cluster: ClusterState) -> tuple[ReturnPod | DeletePod, ...]:
     draining_nodes = {
         node.name for disruption, node in all_disruptions(cluster) if disruption.drain_started_at is not None
     }
-    draining_nodes -= (
-        cluster.removals.retained_nodes
-    )  # their NodeClaims are deleted, but they are retained without a drain
+    # A node that is kept for its data, or because its NodePool is back, has a deleted NodeClaim but is not drained.
+    draining_nodes -= cluster.removals.retained_nodes
 
     actions: list[ReturnPod | DeletePod] = []
     for pod in cluster.once(find_released_pods):

@@ -113,7 +113,8 @@ def owner_state(cluster: ClusterState, pod: Pod) -> OwnerState:
 def is_still_needed(cluster: ClusterState, pod: Pod, owners: ReplicaSetScaledToZero) -> bool:
     """Return whether the Deployment wants pods, and has no ready one that could stand in for the released pod.
 
-    Kubernetes does not know that this pod serves, so it scales the pod's ReplicaSet to zero after two failed rollouts.
+    Kubernetes does not know that the released pod serves. So after two failed rollouts, it scales the pod's ReplicaSet
+    to zero, although no newer pod works. A released pod that is crashing serves nobody, and is not needed.
     """
     deployment = owners.deployment
     return deployment.replicas > 0 and not pod.is_crashing and not replicas_of(cluster, deployment.meta.uid).ready_count

@@ -80,7 +80,9 @@ def _wait_until_serving(
     cluster: ClusterState, replacements: Iterable[Pod], old_node: Node, released_at: datetime
 ) -> SeparationWait:
     """Return the second stage of the wait. It times out only if none of the replacements is about to serve."""
-    return SeparationWait(first_serves_at(cluster, replacements, old_node) or released_at + wait_timeout(cluster))
+    if (serves_at := first_serves_at(cluster, replacements, old_node)) is not None:
+        return SeparationWait(serves_at)  # a replacement is Ready, and gets requests after a fixed delay
+    return SeparationWait(released_at + wait_timeout(cluster))
 
 
 def active_pods_of(cluster: ClusterState, replica_set: Workload) -> list[Pod]:

@@ -47,7 +47,8 @@ def _replicas_that_keep_serving(cluster: ClusterState, drain: Drain, pod: Pod) -
     has_first_turn = can_wait_for_turn(cluster, drain.disruption) and not has_replica_ahead(cluster, drain, pod)
     if not has_first_turn:
         return in_service
-    # If the first did not count on those that wait behind it, two nodes would wait for each other.
+    # If the first did not count on those that wait behind it, two nodes would wait for each other. A replica that is
+    # earlier in the queue but cannot move keeps serving too, so it also counts.
     waiting_behind = [
         other.pod
         for other in cluster.once(_draining_replicas, pod.owner_uid)

@@ -46,7 +46,7 @@ def _replacement_blocker(cluster: ClusterState, drain: Drain, replicas: Workload
     unready_pod = replicas.unready_replacement
     if unready_pod is not None:
         if drain.disruption.may_leave_pods_pending and unready_pod.key in drain.placements.unschedulable:
-            # The user has ordered the removal, and the pod gets no node, or only once this one is terminated.
+            # The user has ordered the removal, and the plan has no node for the pod. Keeping this one would not help.
             return None
         return DrainBlocker(
             f"the replacement pod {unready_pod.key} is not ready yet, so the node is kept in case the pod has to move "

@@ -55,7 +55,7 @@ def replacement_pods_blocker(cluster: ClusterState, since: datetime | None = Non
             problem = f"pod {replicas.unready_replacement.key} is not ready"
         else:
             problem = "one of them has not been created yet (for the cause, see `kubectl get events -A`)"
-        # ``failing_replacement_pods`` warns about a long wait, but only while the workload has a pod that it can name.
+        # ``overdue_at`` makes this blocker warn. While the workload has a pod, ``failing_replacement_pods`` does that.
         overdue_at = None if replicas.pods else move_ends_at
         return DrainBlocker(f"the replacement pods must serve first, and {problem}", overdue_at=overdue_at)
     return None

@@ -34,7 +34,10 @@ class QueuePosition(NamedTuple):
     is_reachable: bool
     """False if load balancers no longer reach the pod."""
     node_name: str
-    """Set for a pod that gets requests only through its own node, so that all Services choose the same node."""
+    """Empty, which sorts first, unless the pod gets requests only through its own node.
+
+    Such pods go node by node, so that all Services give up the same node first.
+    """
     pod_key: PodKey
 
 

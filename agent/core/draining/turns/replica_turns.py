@@ -96,6 +96,6 @@ def _count_evictable(replica_count: ReplicaCount, queue: Sequence[EvictionCandid
     max_unavailable = max(1, replica_count.expected // MAX_UNAVAILABLE_DIVISOR)
     evictable = min(max_unavailable - unavailable, replaceable)
     if not replica_count.is_single:
-        # Keep the last replica that serves, even if the drain has stopped waiting for all the others.
+        # Replicas that have timed out no longer count as ``expected`` or unavailable. Keep the last one that serves.
         evictable = min(evictable, replica_count.serving - 1)
     return max(evictable, 0)

@@ -68,8 +68,8 @@ def _recovering_replica_blocker(
 ) -> DrainBlocker | None:
     """Return a blocker for a replica that has stopped being ready, or None if it may be evicted.
 
-    While its replacement could not run, the pod is kept without a time limit. Otherwise it gets a limited time to
-    recover, if its workload cannot spare it.
+    While its replacement could not run, the pod is kept without a time limit, even if it crashes or can be spared.
+    Otherwise it gets a limited time to recover, if its workload cannot spare it.
     """
     times_out_at = lost_readiness_at + wait_timeout(cluster)
     if times_out_at <= drain.began_at:
