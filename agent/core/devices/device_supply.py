@@ -1,22 +1,26 @@
 """Converts a node's devices (its *inventory*) into amounts of the virtual resources that stand for ResourceClaims.
 
-Resource            A pod requests                      A node supplies
-------------------  ----------------------------------  ----------------------------------------------
-``DRIVER``          its number of devices               its free devices, or their free shares
-``capacity-NAME``   what it consumes of shared devices  what its shared devices have left
-``counter-NAME``    what its partitions consume         what its physical devices have left
-``paused-DIGEST``   1 while its claims are paused       plenty
-``all-DRIVER``      1, or all for allocationMode: All   plenty, if it has such a device
-``DIGEST``          1                                   how many times its devices satisfy the claims
+Resource                             A pod requests                      A node supplies
+-----------------------------------  ----------------------------------  --------------------------------------
+``devices.joinery.sh/DRIVER``        its number of devices               its free devices, or their free shares
+``claims.joinery.sh/capacity-NAME``  what it consumes of shared devices  what its shared devices have left
+``claims.joinery.sh/counter-NAME``   what its partitions consume         what its physical devices have left
+``claims.joinery.sh/paused-DIGEST``  1 while its claims are paused       plenty
+``claims.joinery.sh/all-DRIVER``     1, or all for allocationMode: All   plenty, if it has such a device
+``claims.joinery.sh/DIGEST``         1                                   how often its devices fit the claims
 
 ``DIGEST`` is a hash of a pod's claims. Extended resources that a DeviceClass serves are counted in the same way.
 A *shared* device serves several claims at once, and each consumes some of its *capacities*, such as memory.
 A *partition*, such as a MIG slice, consumes *counters* of its physical device.
+
+A *pause* stops one NodePool's launches for claims that its last node could not satisfy. Say pool A is paused for a
+pod's claims. The pod then requests ``paused-DIGEST``, and A lists that resource as missing, so A launches nothing for
+the pod. Existing nodes and pool B must still accept the pod, which is why every inventory supplies plenty.
 """
 
 import math
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from agent.core.devices.allocation import DeviceInventory, count_allocations
 from agent.core.devices.claim_registry import RequestedResources
@@ -49,7 +53,7 @@ class DeviceSupply:
 
     def _compute_amounts(self, inventory: DeviceInventory) -> dict[str, int]:
         device_counts = self._index.device_counts(inventory)
-        amounts = Counter(device_counts)
+        amounts = Counter(device_counts)  # `update` adds, but each row of the table has names of its own
         amounts.update(self._guaranteed_capacities(inventory))
         amounts.update(self._remaining_counters(inventory))
         amounts.update(self._pause_amounts())
@@ -58,11 +62,7 @@ class DeviceSupply:
         return {resource: amount for resource, amount in amounts.items() if amount > 0}
 
     def _pause_amounts(self) -> dict[str, int]:
-        """Return plenty of each ``paused-DIGEST`` resource, so that a pause affects only one NodePool's new nodes.
-
-        Pods with the paused claims request the resource. That NodePool lists it in ``missing_devices``, and so launches
-        nothing for them. Pauses without the prefix name a device count, which nodes supply anyway.
-        """
+        """Return the ``paused-DIGEST`` amounts. Any other paused resource counts devices, and keeps its real amount."""
         return {name: MORE_THAN_MAX_PODS for name in self._paused_resources if name.startswith(PAUSED_PREFIX)}
 
     def _all_devices_amounts(self, device_counts: Counter[str]) -> dict[str, int]:
@@ -87,35 +87,18 @@ class DeviceSupply:
         }
 
     def _guaranteed_capacity(self, inventory: DeviceInventory, name: str) -> int:
-        """Return how much of a capacity the node's devices are sure to provide, in whichever order pods arrive.
-
-        This can be less than the free total, because one request cannot be split across devices. For example, with
-        requests of 4 and 6, one of two devices of 10 may be left with 4 that a request of 6 cannot use. That gives 16.
-        """
+        """Return how much of a capacity the node's devices are sure to provide."""
+        index = self._index
         request_sizes = self._requested.sizes_by_capacity[name]
-        unit = math.gcd(*request_sizes)  # any mix of requests consumes a multiple of this; sizes are never 0
-        largest_request = max(request_sizes)
-        consumed_by_device_and_name = dict(inventory.consumed)
-
-        remaining_per_device = []
-        unshared_device_count = 0
-        for device_index, device in enumerate(inventory.free):
-            if not self._index.is_usable(device):
-                continue
-            if device.is_shareable:
-                for capacity in device.capacities:
-                    if capacity.name == name:
-                        remaining = max(0, capacity.total - consumed_by_device_and_name.get((device_index, name), 0))
-                        remaining_per_device.append(remaining // unit * unit)
-            elif (device.driver, name) in self._index.shared_capacities:  # its driver shares other devices
-                unshared_device_count += 1
-
-        # At worst, all shared devices but one are left with a remainder that is just too small for the largest request.
-        unusable_remainders = max(0, len(remaining_per_device) - 1) * (largest_request - unit)
-        on_emptiest_device = max(remaining_per_device, default=0)
-        on_shared_devices = max(sum(remaining_per_device) - unusable_remainders, on_emptiest_device)
-        # A device that is not shared counts as serving one request of the largest size.
-        return on_shared_devices + unshared_device_count * largest_request
+        remainders = [amount for device, amount in inventory.remaining_capacity(name) if index.is_usable(device)]
+        # Pods request this capacity because their driver shares some devices. But they may also get one that it does
+        # not share, so each of those counts as serving one request of the largest size.
+        unshared_devices = [
+            device
+            for device in inventory.free
+            if not device.is_shareable and index.is_usable(device) and (device.driver, name) in index.shared_capacities
+        ]
+        return _usable_at_worst(remainders, request_sizes) + len(unshared_devices) * max(request_sizes)
 
     def _remaining_counters(self, inventory: DeviceInventory) -> Counter[str]:
         """Return the amount of each requested ``counter-NAME`` resource, summed over the node's physical devices."""
@@ -132,9 +115,23 @@ class DeviceSupply:
                 remaining[resource] = MORE_THAN_MAX_PODS * largest_request
             return remaining
 
-        consumed_by_set_and_name = dict(inventory.consumed)
+        consumed = inventory.consumed_counters()
         for (counter_set, name), total in totals.items():
             resource = COUNTER_PREFIX + name
             if resource in self._requested.largest_counter_requests:
-                remaining[resource] += max(0, total - consumed_by_set_and_name.get((counter_set, name), 0))
+                remaining[resource] += max(0, total - consumed.get((counter_set, name), 0))
         return remaining
+
+
+def _usable_at_worst(remainders: Sequence[int], request_sizes: Collection[int]) -> int:
+    """Return how much of the devices' remaining capacity the requests can use, in whichever order they arrive.
+
+    This can be less than the sum, because one request cannot be split across devices. For example, with requests of
+    4 and 6, one of two devices of 10 may be left with 4 that a request of 6 cannot use. That gives 16.
+    """
+    unit = math.gcd(*request_sizes)  # any mix of requests consumes a multiple of this; sizes are never 0
+    usable = [remainder // unit * unit for remainder in remainders]
+    # At worst, all devices but one are left with an amount that is just too small for the largest request.
+    stranded = max(0, len(usable) - 1) * (max(request_sizes) - unit)
+    on_emptiest_device = max(usable, default=0)
+    return max(sum(usable) - stranded, on_emptiest_device)
