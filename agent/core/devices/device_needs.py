@@ -5,6 +5,9 @@ The name is one of these:
 * ``devices.joinery.sh/gpu.nvidia.com``: any device of that driver.
 * ``nvidia.com/gpu``: an extended resource, from a device plugin or from the devices of a DeviceClass.
 * ``claims.joinery.sh/paused-DIGEST``: devices that satisfy all ResourceClaims of a pod. ``DIGEST`` is their hash.
+
+If a node lacks them, its NodePool launches no more nodes for them. That is a *pause*, and it is stored under this name.
+So ResourceClaims have their ``paused-`` name from the start, whether or not a pause follows.
 """
 
 from collections.abc import Sequence
@@ -15,45 +18,60 @@ from agent.core.devices.allocation import ClaimVariant, DeviceInventory
 from agent.core.devices.claim_registry import ClaimRegistry
 from agent.core.devices.device_index import DeviceIndex
 from agent.core.devices.pod_claims import PodClaimsIndex
-from agent.core.devices.virtual_resources import pause_resource_for
+from agent.core.devices.virtual_resources import PAUSED_PREFIX, pause_resource_for
 from agent.model.devices import Device, ResourceClaimSpec
 from agent.model.kubernetes import Node
 from agent.model.resources import DEVICE_RESOURCE_PREFIX
 
 
-class DeviceNeed(NamedTuple):
-    """A resource, and the devices that would provide it."""
+class DriverNeed(NamedTuple):
+    """Any device of this driver will do."""
 
     resource: str
-    driver: str | None = None
-    """If set, any device of this driver will do."""
-    variants: tuple[ClaimVariant, ...] = ()
-    """Otherwise, the alternative sets of device requests, of which one must be met. Empty for an unknown resource."""
+    driver: str
 
 
-class DeviceNeeds:
-    """Turns resources and ResourceClaims into needs, and checks nodes against them."""
+class ClaimsNeed(NamedTuple):
+    """The devices must satisfy one of the ``variants``, which are alternative sets of device requests."""
+
+    resource: str
+    variants: tuple[ClaimVariant, ...]
+
+
+type DeviceNeed = DriverNeed | ClaimsNeed
+
+
+class DeviceChecker:
+    """Turns resources and ResourceClaims into needs, and checks nodes against them.
+
+    The ``register_`` methods add ResourceClaims to the ``registry``, which decides what ``device_supply`` counts on
+    nodes. So call them before ``registry.requested_resources()``. Repeating a call changes nothing.
+    """
 
     def __init__(self, index: DeviceIndex, registry: ClaimRegistry, pod_claims: PodClaimsIndex) -> None:
-        """``registry`` converts ResourceClaims. It remembers them, and ``device_supply`` later counts them on nodes."""
         self.index = index
         self.pod_claims = pod_claims
         self._registry = registry
 
-    def of_resource(self, resource: str) -> DeviceNeed:
+    def need_for(self, resource: str) -> DeviceNeed:
         """Return the need for a driver's devices, or for an extended resource."""
         if resource.startswith(DEVICE_RESOURCE_PREFIX):
-            return DeviceNeed(resource, driver=resource.removeprefix(DEVICE_RESOURCE_PREFIX))
-        return DeviceNeed(resource, variants=self._registry.variants_of(resource))
+            return DriverNeed(resource, driver=resource.removeprefix(DEVICE_RESOURCE_PREFIX))
+        return ClaimsNeed(resource, variants=self._registry.variants_of(resource))
 
     def register_claims(self, specs: tuple[ResourceClaimSpec, ...]) -> DeviceNeed:
         """Add one pod's ResourceClaims to the registry, and return their need."""
-        return DeviceNeed(pause_resource_for(specs), variants=self._registry.register(specs).variants)
+        return ClaimsNeed(pause_resource_for(specs), variants=self._registry.register(specs).variants)
 
-    def register_paused(self, resource: str) -> DeviceNeed:
-        """Return the need behind a stored pause, which has only the resource's name."""
+    def register_paused_claims(self, resource: str) -> DeviceNeed:
+        """Return the need for a paused resource. If it stands for a pod's ResourceClaims, add those to the registry."""
+        if not resource.startswith(PAUSED_PREFIX):
+            return self.need_for(resource)
         specs = self._specs_by_pause_resource.get(resource)
-        return self.of_resource(resource) if specs is None else self.register_claims(specs)
+        if specs is None:
+            # No pod has these ResourceClaims any more, and a hash cannot be reversed. No devices meet this need.
+            return ClaimsNeed(resource, variants=())
+        return self.register_claims(specs)
 
     @cached_property
     def _specs_by_pause_resource(self) -> dict[str, tuple[ResourceClaimSpec, ...]]:
@@ -67,6 +85,6 @@ class DeviceNeeds:
 
     def is_met_by(self, need: DeviceNeed, devices: Sequence[Device]) -> bool:
         """Return whether these devices meet the need if all are free. Those with an untolerated taint do not count."""
-        if need.driver is not None:
+        if isinstance(need, DriverNeed):
             return any(device.driver == need.driver and self.index.is_usable(device) for device in devices)
         return self.index.fits_any(need.variants, [DeviceInventory(tuple(devices))])

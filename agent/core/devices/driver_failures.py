@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from agent.core.devices.allocation import DeviceInventory
 from agent.core.devices.device_index import DeviceIndex
-from agent.core.devices.device_needs import DeviceNeed, DeviceNeeds
+from agent.core.devices.device_needs import DeviceChecker, DeviceNeed, DriverNeed
 from agent.core.devices.pod_claims import PodClaims, PodClaimsIndex
 from agent.core.scheduling.pod_classification import pods_launched_for
 from agent.core.scheduling.taints import READY_TIMEOUT
@@ -64,27 +64,28 @@ def registered_nodes(cluster: ClusterState) -> Iterator[RegisteredNode]:
             yield RegisteredNode(claim, node, registered_at)
 
 
-def find_driver_failures(nodes: Iterable[RegisteredNode], needs: DeviceNeeds, now: datetime) -> DriverFailures:
+def find_driver_failures(nodes: Iterable[RegisteredNode], checker: DeviceChecker, now: datetime) -> DriverFailures:
     """Compare each node's published devices with those for which it was launched."""
     overdue: list[DriverFailure] = []
     mismatched: list[DriverFailure] = []
     for registered in nodes:
-        overdue += _find_overdue(registered, needs, now)
-        mismatched += _find_mismatched(registered, needs)
+        overdue += _find_overdue(registered, checker, now)
+        mismatched += _find_mismatched(registered, checker)
     return DriverFailures(overdue, mismatched)
 
 
-def _find_overdue(registered: RegisteredNode, needs: DeviceNeeds, now: datetime) -> Iterator[DriverFailure]:
+def _find_overdue(registered: RegisteredNode, checker: DeviceChecker, now: datetime) -> Iterator[DriverFailure]:
     """Yield a failure for each kind of device that a ready node has not published within ``READY_TIMEOUT``."""
     claim, node, registered_at = registered
     deadline = registered_at + READY_TIMEOUT
     if claim.is_true("Initialized") or node.ready != "True" or now < deadline:
         return
 
-    expected = _expected_devices(claim, needs.index)
-    for need in _requested_devices(claim, needs):
-        # A DeviceTaintRule for all new nodes stops launches by itself. A pause would outlast the rule.
-        if not _is_ruled_out_by_taints(need, expected, needs) and not needs.is_met_on(need, node):
+    expected = _expected_devices(claim, checker.index)
+    for need in _requested_devices(claim, checker):
+        if _is_ruled_out_by_taints(need, expected, checker):
+            continue  # a DeviceTaintRule is the cause, not the driver; launches must resume when the rule is deleted
+        if not checker.is_met_on(need, node):
             message = (
                 f"its node {node.name} had no device of {need.resource.removeprefix(DEVICE_RESOURCE_PREFIX)} "
                 f"in its ResourceSlices after {format_duration(READY_TIMEOUT.total_seconds())}; make sure that the DRA "
@@ -93,21 +94,21 @@ def _find_overdue(registered: RegisteredNode, needs: DeviceNeeds, now: datetime)
             yield DriverFailure(claim, need, deadline, message)
 
 
-def _find_mismatched(registered: RegisteredNode, needs: DeviceNeeds) -> Iterator[DriverFailure]:
+def _find_mismatched(registered: RegisteredNode, checker: DeviceChecker) -> Iterator[DriverFailure]:
     """Yield a failure for each pod whose ResourceClaims match the node's expected devices, but not its real ones.
 
     The failure's need stands for exactly those ResourceClaims, so the pool can still launch nodes for others.
     """
     claim, node, registered_at = registered
-    needed_drivers = {need.driver for need in _requested_devices(claim, needs) if need.driver is not None}
-    published = needs.index.inventories.published.get(node.name, ())
+    needed_drivers = {need.driver for need in _requested_devices(claim, checker) if isinstance(need, DriverNeed)}
+    published = checker.index.inventories.published.get(node.name, ())
     if not needed_drivers or not needed_drivers <= {device.driver for device in published}:
         return  # there is nothing to compare until all the drivers have published
 
-    expected = _expected_devices(claim, needs.index)
-    for waiting in _pods_waiting_for_devices(registered, needs.pod_claims):
-        need = needs.register_claims(waiting.specs)
-        if needs.is_met_by(need, expected) and not needs.is_met_on(need, node):
+    expected = _expected_devices(claim, checker.index)
+    for waiting in _pods_waiting_for_devices(registered, checker.pod_claims):
+        need = checker.register_claims(waiting.specs)
+        if checker.is_met_by(need, expected) and not checker.is_met_on(need, node):
             message = (
                 f"its node {node.name} was launched for pod {waiting.pod.key}, but published other devices than "
                 "expected; compare the node's ResourceSlices with the pod's ResourceClaim, and correct the claim, the "
@@ -116,11 +117,11 @@ def _find_mismatched(registered: RegisteredNode, needs: DeviceNeeds) -> Iterator
             yield DriverFailure(claim, need, registered_at, message)
 
 
-def _requested_devices(claim: NodeClaim, needs: DeviceNeeds) -> Iterator[DeviceNeed]:
+def _requested_devices(claim: NodeClaim, checker: DeviceChecker) -> Iterator[DeviceNeed]:
     """Yield a need for each of the NodeClaim's requests that a DRA driver serves."""
     for resource, _ in claim.requests.extended:
-        if resource.startswith(DEVICE_RESOURCE_PREFIX) or resource in needs.index.class_by_extended_resource:
-            yield needs.of_resource(resource)
+        if resource.startswith(DEVICE_RESOURCE_PREFIX) or resource in checker.index.class_by_extended_resource:
+            yield checker.need_for(resource)
 
 
 def _expected_devices(claim: NodeClaim, index: DeviceIndex) -> tuple[Device, ...]:
@@ -129,10 +130,12 @@ def _expected_devices(claim: NodeClaim, index: DeviceIndex) -> tuple[Device, ...
     return index.inventories.by_instance_type.get((claim.node_class, type_name), DeviceInventory()).free
 
 
-def _is_ruled_out_by_taints(need: DeviceNeed, devices: Sequence[Device], needs: DeviceNeeds) -> bool:
+def _is_ruled_out_by_taints(need: DeviceNeed, devices: Sequence[Device], checker: DeviceChecker) -> bool:
     """Return whether the driver has devices here, but each has a taint that no ResourceClaim tolerates."""
+    if not isinstance(need, DriverNeed):
+        return False
     has_tainted_device = any(device.taints for device in devices if device.driver == need.driver)
-    return has_tainted_device and not needs.is_met_by(need, devices)
+    return has_tainted_device and not checker.is_met_by(need, devices)
 
 
 def _pods_waiting_for_devices(registered: RegisteredNode, pod_claims: PodClaimsIndex) -> Iterator[PodClaims]:

@@ -2,7 +2,14 @@
 
 ``driver_failures`` finds such nodes. A *pause* is stored as a launch back-off, so it outlasts the node and a restart.
 Its key is ``pool/resource``, where the resource names the devices, such as ``devices.joinery.sh/gpu.nvidia.com``.
-A *working* node is one of the same pool that does have those devices. Here, ``claim`` is a NodeClaim.
+The back-off kind's prefix is added only when it is stored.
+
+* A pause *ends* at its ``until``, or earlier if the pool's nodes show that the driver works again.
+* It is kept for at least another hour, so that the same failure does not pause the pool twice.
+* It is *forgotten* after that, or as soon as its NodePool or EC2NodeClass is edited or deleted. `joinery resume`
+  removes it too.
+
+Here, ``claim`` is a NodeClaim.
 """
 
 from collections.abc import Iterable, Sequence
@@ -11,7 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.devices.device_needs import DeviceNeeds
+from agent.core.devices.device_needs import DeviceChecker, DeviceNeed
 from agent.core.devices.driver_failures import DriverFailure, DriverFailures, RegisteredNode
 from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind
@@ -19,6 +26,7 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.inputs.stored_state import Backoff
 from agent.model.kubernetes import NodeClaim, NodePool
+from agent.model.names import PoolName
 from agent.model.reasons import Reason
 
 _SHORT_PAUSE: Final = BackoffKind.MISSING_DEVICES.first_delay
@@ -28,44 +36,43 @@ _INDEFINITE_PAUSE: Final = timedelta(days=3650)
 
 
 def updated_pauses(
-    cluster: ClusterState, nodes: Sequence[RegisteredNode], failures: DriverFailures, needs: DeviceNeeds
+    cluster: ClusterState, nodes: Iterable[RegisteredNode], failures: DriverFailures, checker: DeviceChecker
 ) -> dict[str, Backoff]:
-    """Return the existing and the new pauses by key. Ended ones are kept, so that no failure pauses twice."""
+    """Return the active and the ended pauses by key. ``checker`` registers the ResourceClaims that it has to check."""
+    now = cluster.snapshot.now
+    nodes_by_pool = _up_to_date_nodes_by_pool(cluster, nodes)
+    # This drops the pauses of deleted pools, so every remaining pause's pool is in `nodes_by_pool`.
     remembered = backoffs.without_forgotten(cluster, backoffs.including_unwritten(cluster.snapshot))
     pauses = backoffs.of_kind(remembered, BackoffKind.MISSING_DEVICES)
 
     for failure in (*failures.overdue, *failures.mismatched):
-        key = f"{failure.claim.pool}/{failure.need.resource}"
-        is_recorded = key in pauses and pauses[key].failed_at >= failure.failed_at
-        if not is_recorded and (pause := _pause_after(cluster, nodes, failure, needs)):
-            pauses[key] = pause
+        pool = _pool_if_up_to_date(cluster, failure.claim)
+        if pool is None:
+            continue  # an edit of the pool or its class may have fixed the problem
+        key = _pause_key(pool.name, failure.need.resource)
+        if key in pauses and pauses[key].failed_at >= failure.failed_at:
+            continue  # already recorded
+        has_working_node = any(checker.is_met_on(failure.need, other.node) for other in nodes_by_pool[pool.name])
+        would_be_over = has_working_node and now >= failure.failed_at + _SHORT_PAUSE
+        if not would_be_over:
+            pauses[key] = _new_pause(cluster, pool, failure, has_working_node=has_working_node)
 
-    now = cluster.snapshot.now
     for key, pause in pauses.items():
-        if pause.until > now and _is_obsolete(cluster, nodes, key, pause, needs):
+        if pause.until <= now or not nodes_by_pool[pause.pool]:
+            continue  # it has ended, or no node could show a recovery
+        need = checker.register_paused_claims(resource_of_pause_key(key))
+        if _has_recovered(pause, need, nodes_by_pool[pause.pool], checker):
             pauses[key] = replace(pause, until=now)
     return pauses
+
+
+def _pause_key(pool_name: PoolName, resource: str) -> str:
+    return f"{pool_name}/{resource}"
 
 
 def resource_of_pause_key(key: str) -> str:
     """Return the resource from a pause's key, ``pool/resource``."""
     return key.partition("/")[2]
-
-
-def _pause_after(
-    cluster: ClusterState, nodes: Sequence[RegisteredNode], failure: DriverFailure, needs: DeviceNeeds
-) -> Backoff | None:
-    """Return the pause that the failure calls for, if any."""
-    pool = cluster.pools_by_name.get(failure.claim.pool) if failure.claim.pool is not None else None
-    # An edit of the pool or its class may have fixed the problem, so a node from before it proves nothing.
-    if pool is None or not _is_up_to_date(cluster, failure.claim, pool):
-        return None
-    has_working_node = any(
-        needs.is_met_on(failure.need, other.node) for other in _up_to_date_nodes(cluster, nodes, pool)
-    )
-    if has_working_node and cluster.snapshot.now >= failure.failed_at + _SHORT_PAUSE:
-        return None  # the pause would already be over
-    return _new_pause(cluster, pool, failure, has_working_node=has_working_node)
 
 
 def _new_pause(cluster: ClusterState, pool: NodePool, failure: DriverFailure, *, has_working_node: bool) -> Backoff:
@@ -83,34 +90,40 @@ def _new_pause(cluster: ClusterState, pool: NodePool, failure: DriverFailure, *,
     kind = BackoffKind.MISSING_DEVICES
     reason = Reason(kind.code, message)
     backoff = backoffs.after_failure(
-        cluster, kind, None, reason, pool=pool, claim=failure.claim.name, failed_at=failure.failed_at
+        cluster, kind, previous=None, reason=reason, pool=pool, claim=failure.claim.name, failed_at=failure.failed_at
     )
     return replace(backoff, until=until)  # in place of the back-off's usual delay
 
 
-def _is_obsolete(
-    cluster: ClusterState, nodes: Sequence[RegisteredNode], key: str, pause: Backoff, needs: DeviceNeeds
+def _has_recovered(
+    pause: Backoff, need: DeviceNeed, pool_nodes: Sequence[RegisteredNode], checker: DeviceChecker
 ) -> bool:
-    """Return whether the failed node has got its devices after all, or a node that joined later works."""
-    pool_nodes = _up_to_date_nodes(cluster, nodes, cluster.pools_by_name[pause.pool])
-    if not pool_nodes:
-        return False
-    need = needs.register_paused(resource_of_pause_key(key))
-    working_nodes = [registered for registered in pool_nodes if needs.is_met_on(need, registered.node)]
+    """Return whether the failed node has got its devices after all, or a node that joined later has them."""
+    working_nodes = [registered for registered in pool_nodes if checker.is_met_on(need, registered.node)]
     return any(
         working.claim.name == pause.claim or working.registered_at > pause.failed_at for working in working_nodes
     )
 
 
-def _up_to_date_nodes(cluster: ClusterState, nodes: Iterable[RegisteredNode], pool: NodePool) -> list[RegisteredNode]:
-    return [node for node in nodes if node.claim.pool == pool.name and _is_up_to_date(cluster, node.claim, pool)]
+def _up_to_date_nodes_by_pool(
+    cluster: ClusterState, nodes: Iterable[RegisteredNode]
+) -> dict[PoolName, list[RegisteredNode]]:
+    """Return a list for every pool. Only these nodes show what the pool's next node would get."""
+    nodes_by_pool: dict[PoolName, list[RegisteredNode]] = {pool.name: [] for pool in cluster.snapshot.pools}
+    for registered in nodes:
+        if (pool := _pool_if_up_to_date(cluster, registered.claim)) is not None:
+            nodes_by_pool[pool.name].append(registered)
+    return nodes_by_pool
 
 
-def _is_up_to_date(cluster: ClusterState, claim: NodeClaim, pool: NodePool) -> bool:
-    """Return whether the NodeClaim was made from the current versions of the pool and its EC2NodeClass.
+def _pool_if_up_to_date(cluster: ClusterState, claim: NodeClaim) -> NodePool | None:
+    """Return the NodeClaim's pool, or None if that is gone, or if it or its EC2NodeClass has changed since the launch.
 
     A hash that is missing on either side counts as unchanged.
     """
+    pool = cluster.pool_of(claim)
+    if pool is None:
+        return None
     node_class = cluster.node_classes_by_name.get(pool.node_class)
     current_hashes = {
         names.NODEPOOL_HASH: pool.hash,
@@ -118,5 +131,5 @@ def _is_up_to_date(cluster: ClusterState, claim: NodeClaim, pool: NodePool) -> b
     }
     for annotation, current_hash in current_hashes.items():
         if current_hash and claim.meta.annotations.get(annotation, current_hash) != current_hash:
-            return False
-    return True
+            return None
+    return pool
