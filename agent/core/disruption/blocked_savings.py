@@ -8,18 +8,19 @@ warning. That average lags, so the figure that users see is the average of the l
 
 ``plan_assembly`` keeps the records for the next cycle. ``_updated_record`` moves each through these states:
 
-State     Recognized by        Entered when                                Starts anew (``_has_ended``) when
---------  -------------------  ------------------------------------------  ---------------------------------------
-Small     ``nodes`` is empty   the record is new                           it is measured again
-Large     ``nodes`` is filled  a measurement reaches the threshold         it has long been small
-Reported  ``is_reported``      the long average does too, and covers       it is small now, and either has long
-                               ``BLOCKED_TOO_LONG``                        been, or its nodes are no longer blocked
+State     Entered when                           The waste is *large* from  Starts anew (``_has_ended``)
+--------  -------------------------------------  -------------------------  --------------------------------------
+SMALL     the record is new                      ``_WARNING_THRESHOLD``     at each measurement
+LARGE     a measurement is large                 ``_WARNING_THRESHOLD``     when it has not been large for long
+REPORTED  the long average reaches the warning   ``_KEEP_THRESHOLD``        when it is below the warning threshold,
+          threshold after ``BLOCKED_TOO_LONG``                              and long small or no longer blocked
 
 All amounts are in nano-dollars per hour.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
+from enum import Enum, auto
 from itertools import pairwise
 from typing import Final
 
@@ -40,11 +41,25 @@ from agent.model.times import HOURS_PER_MONTH
 
 _WARNING_THRESHOLD: Final = 50 * 10**9 // HOURS_PER_MONTH
 """$50 a month."""
+_KEEP_THRESHOLD: Final = _WARNING_THRESHOLD // 2
+"""A warning outlasts a somewhat smaller waste, so that it does not flap at ``_WARNING_THRESHOLD``."""
 _LONGEST_DAILY_PEAK: Final = timedelta(hours=20)
-"""The waste is over once it has been below the threshold for this long."""
+"""The waste is over once it has not been large for this long."""
 _MEASURE_EVERY: Final = timedelta(minutes=5)
 _LONG_AVERAGE_PERIOD: Final = timedelta(days=3)
 _DAY: Final = timedelta(days=1)
+
+
+class _State(Enum):
+    SMALL = auto()
+    LARGE = auto()
+    REPORTED = auto()
+
+
+def _state_of(record: BlockedSavings) -> _State:
+    if record.is_reported:
+        return _State.REPORTED
+    return _State.LARGE if record.nodes else _State.SMALL
 
 
 def waste_by_pool(cluster: ClusterState) -> dict[PoolName, BlockedSavings]:
@@ -60,9 +75,9 @@ def waste_by_pool(cluster: ClusterState) -> dict[PoolName, BlockedSavings]:
     return records
 
 
-def find_wasteful_nodes(cluster: ClusterState, waste: BlockedSavings) -> list[tuple[Candidate, DisruptionBlocker]]:
+def find_wasteful_nodes(cluster: ClusterState, record: BlockedSavings) -> list[tuple[Candidate, DisruptionBlocker]]:
     """Return the record's nodes that still exist and are still blocked, each with its blocker, the worst first."""
-    claims = [claim for name in waste.nodes if (claim := cluster.claim_of(name))]
+    claims = [claim for name in record.nodes if (claim := cluster.claim_of(name))]
     blocked_nodes: list[tuple[Candidate, DisruptionBlocker]] = []
     for candidate in running_candidates(cluster, claims):
         if (blocker := indefinite_blocker(cluster, candidate)) is not None:
@@ -70,22 +85,9 @@ def find_wasteful_nodes(cluster: ClusterState, waste: BlockedSavings) -> list[tu
     return blocked_nodes
 
 
-def reported_waste_per_hour(nodes: Iterable[Candidate], waste: BlockedSavings) -> int:
+def reported_waste_per_hour(nodes: Iterable[Candidate], record: BlockedSavings) -> int:
     """Return the pool's average waste of the last day, but at most the price of these nodes: others may be gone."""
-    return min(_last_day_average(waste), sum(candidate.price for candidate in nodes))
-
-
-def _last_day_average(waste: BlockedSavings) -> int:
-    """Return the average of the amounts in ``waste.last_day``, each weighted by how long it lasted."""
-    day_start = waste.measured_at - _DAY
-    boundaries = [max(sample.since, day_start) for sample in waste.last_day]
-    boundaries.append(waste.measured_at)
-    span = boundaries[-1] - boundaries[0]
-    if not span:
-        return waste.long_average  # a new record has no history yet
-    amounts = [sample.per_hour for sample in waste.last_day]
-    weights = [(end - start) / span for start, end in pairwise(boundaries)]
-    return round(sum(amount * weight for amount, weight in zip(amounts, weights, strict=True)))
+    return min(_last_day_average(record), sum(candidate.price for candidate in nodes))
 
 
 def running_candidates(cluster: ClusterState, claims: Iterable[NodeClaim]) -> Iterator[Candidate]:
@@ -108,72 +110,61 @@ def _updated_record(cluster: ClusterState, pool: NodePool, previous: BlockedSavi
     pool_claims = (claim for claim in cluster.snapshot.claims if claim.pool == pool.name)
     nodes = list(running_candidates(cluster, pool_claims))
     waste_by_node = estimate_waste(cluster, [candidate for candidate in nodes if candidate.pods])
-    current = sum(waste_by_node.values())
+    waste_per_hour = sum(waste_by_node.values())
 
     if previous is None:
         # The oldest pod's start stands in for the lost history, so that a restart ends no warning.
         since = _oldest_pod_start(waste_by_node, now)
-        record = replace(_new_record(current, now), since=since, last_day=(WasteSample(since, current),))
-    elif _has_ended(cluster, previous, current):
-        record = _new_record(current, now)
+        record = replace(_new_record(waste_per_hour, now), since=since, last_day=(WasteSample(since, waste_per_hour),))
+    elif _has_ended(cluster, previous, waste_per_hour):
+        record = _new_record(waste_per_hour, now)
     else:
-        record = _with_updated_averages(previous, current, now)
+        record = _with_updated_averages(previous, waste_per_hour, now)
 
-    if _is_large(record, current):
-        record = _with_large_waste(cluster, record, waste_by_node, current)
+    if _is_large(record, waste_per_hour):
+        record = _with_large_waste(cluster, record, waste_by_node, waste_per_hour)
     # Jobs come and go, so this stays set. It makes the warning advise a separate NodePool for them.
     has_jobs = any(_is_filled_by_jobs(candidate) for candidate in nodes if candidate.node.name in record.nodes)
     return replace(record, is_from_jobs=record.is_from_jobs or has_jobs)
 
 
-def _new_record(current: int, now: datetime) -> BlockedSavings:
-    return BlockedSavings(measured_at=now, since=now, long_average=current, large_at=now)
+def _new_record(waste_per_hour: int, now: datetime) -> BlockedSavings:
+    return BlockedSavings(measured_at=now, since=now, long_average=waste_per_hour, large_at=now)
 
 
-def _has_ended(cluster: ClusterState, record: BlockedSavings, current: int) -> bool:
-    """Return whether the record's history no longer applies, given the ``current`` waste."""
+def _has_ended(cluster: ClusterState, record: BlockedSavings, waste_per_hour: int) -> bool:
+    """Return whether the record's history no longer applies, given the present waste."""
     has_long_been_small = cluster.snapshot.now - record.large_at >= _LONGEST_DAILY_PEAK
-    if not record.is_reported:
-        return not record.nodes or has_long_been_small
-    if current >= _WARNING_THRESHOLD:
-        return False  # the warning continues, even if other nodes cause the waste now
-    return has_long_been_small or not find_wasteful_nodes(cluster, record)
+    match _state_of(record):
+        case _State.SMALL:
+            return True
+        case _State.LARGE:
+            return has_long_been_small
+        case _State.REPORTED:
+            # A waste that deserves a warning by itself continues this one, whichever nodes cause it now. A smaller
+            # one does so only while some of the listed nodes are still blocked.
+            if waste_per_hour >= _WARNING_THRESHOLD:
+                return False
+            return has_long_been_small or not find_wasteful_nodes(cluster, record)
 
 
-def _is_large(record: BlockedSavings, current: int) -> bool:
-    # A warning outlasts a somewhat smaller waste, so that it does not flap at the threshold.
-    return current >= (_WARNING_THRESHOLD // 2 if record.is_reported else _WARNING_THRESHOLD)
+def _is_large(record: BlockedSavings, waste_per_hour: int) -> bool:
+    return waste_per_hour >= (_KEEP_THRESHOLD if _state_of(record) is _State.REPORTED else _WARNING_THRESHOLD)
 
 
 def _with_large_waste(
-    cluster: ClusterState, record: BlockedSavings, waste_by_node: Mapping[Candidate, int], current: int
+    cluster: ClusterState, record: BlockedSavings, waste_by_node: Mapping[Candidate, int], waste_per_hour: int
 ) -> BlockedSavings:
     """Return the record with the wasteful nodes listed. It is reported once its average has long been large too."""
     now = cluster.snapshot.now
     worst_first: list[str] = [c.node.name for c in sorted(waste_by_node, key=lambda c: -waste_by_node[c])]
-    if current < record.long_average:
+    if waste_per_hour < record.long_average:
         # The morning's load fills the nodes one by one. They stay listed, because they will be idle again at night.
         worst_first += [name for name in record.nodes if cluster.claim_of(name)]
     is_due = record.long_average >= _WARNING_THRESHOLD and now - record.since >= BLOCKED_TOO_LONG
     return replace(
         record, large_at=now, nodes=tuple(dict.fromkeys(worst_first)), is_reported=record.is_reported or is_due
     )
-
-
-def _with_updated_averages(previous: BlockedSavings, current: int, now: datetime) -> BlockedSavings:
-    """Return the record with the ``current`` waste added, which counts for the time since the last measurement."""
-    # A moving average: 5 minutes weigh 1/12 in a record that is an hour old, and 1/864 from its third day's end on.
-    period = min(now - previous.since, _LONG_AVERAGE_PERIOD)
-    weight = min((now - previous.measured_at) / period, 1.0)
-    long_average = round(previous.long_average * (1 - weight) + current * weight)
-
-    history = list(previous.last_day)
-    if not history or history[-1].per_hour != current:
-        history.append(WasteSample(previous.measured_at, current))
-    # A sample ends where the next one starts. Drop those that ended more than a day ago.
-    last_day = [sample for sample, following in pairwise(history) if following.since > now - _DAY]
-    last_day.append(history[-1])
-    return replace(previous, measured_at=now, long_average=long_average, last_day=tuple(last_day))
 
 
 def _oldest_pod_start(nodes: Iterable[Candidate], now: datetime) -> datetime:
@@ -189,3 +180,38 @@ def _is_filled_by_jobs(candidate: Candidate) -> bool:
     job_requests = Resources.total(pod.requests for pod in candidate.pods if pod.restart_policy != "Always")
     quadrupled = Resources.total([job_requests] * 4)
     return not quadrupled.fits_in(candidate.node.allocatable)
+
+
+# The two averages
+
+
+def _with_updated_averages(previous: BlockedSavings, waste_per_hour: int, now: datetime) -> BlockedSavings:
+    """Return the record with the present waste added, which counts for the time since the last measurement.
+
+    That was at least ``_MEASURE_EVERY`` ago, so ``now`` is after ``previous.since``, and ``period`` is not zero.
+    """
+    # A moving average: 5 minutes weigh 1/12 in a record that is an hour old, and 1/864 from its third day's end on.
+    period = min(now - previous.since, _LONG_AVERAGE_PERIOD)
+    weight = min((now - previous.measured_at) / period, 1.0)
+    long_average = round(previous.long_average * (1 - weight) + waste_per_hour * weight)
+
+    history = list(previous.last_day)
+    if not history or history[-1].per_hour != waste_per_hour:
+        history.append(WasteSample(previous.measured_at, waste_per_hour))
+    # A sample ends where the next one starts. Drop those that ended more than a day ago.
+    last_day = [sample for sample, following in pairwise(history) if following.since > now - _DAY]
+    last_day.append(history[-1])
+    return replace(previous, measured_at=now, long_average=long_average, last_day=tuple(last_day))
+
+
+def _last_day_average(record: BlockedSavings) -> int:
+    """Return the average of the amounts in ``record.last_day``, each weighted by how long it lasted."""
+    day_start = record.measured_at - _DAY
+    boundaries = [max(sample.since, day_start) for sample in record.last_day]
+    boundaries.append(record.measured_at)
+    span = boundaries[-1] - boundaries[0]
+    if not span:
+        return record.long_average  # a new record has no history yet
+    amounts = [sample.per_hour for sample in record.last_day]
+    weights = [(end - start) / span for start, end in pairwise(boundaries)]
+    return round(sum(amount * weight for amount, weight in zip(amounts, weights, strict=True)))
