@@ -15,7 +15,7 @@ The other modules, by topic:
 * Too little capacity for a replacement: the package ``terminate_first``, ``memory_usage_fallback``.
 * Taints and cordons that prepare a disruption: the package ``waiting_for_jobs``, ``empty_node_taints``,
   ``job_node_taints``, the package ``switchovers``.
-* Deleted objects whose node has data: ``deleted_nodeclaims``, ``deleted_nodes_with_data``.
+* Deleted objects whose node has data: ``deleted_nodeclaims``, ``deleted_nodes_with_data``, ``pods_with_local_data``.
 * Undoing the deletion of a NodeClaim: ``returning_nodes``.
 * Replicas that share one node: the package ``separation``, ``colocation_notes``.
 * Warnings and advice: the package ``warnings``, ``blocked_savings``, ``waste_estimate``, ``blocking_workloads``,

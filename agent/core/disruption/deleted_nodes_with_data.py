@@ -14,26 +14,21 @@ state (``find_partial_drain``), so that the node's ``Drain`` leaves them out. ``
 
 from typing import Final, NamedTuple
 
-from agent.core.disruption_blockers.unmovable_pods import pinned_host
+from agent.core.disruption.pods_with_local_data import find_restarting_pod_with_data, has_data_while_running
 from agent.core.draining.drain_state import Drain
 from agent.core.draining.drain_steps import DrainPlanner
-from agent.core.draining.evictions.awaited_pods import must_stop_before_termination
 from agent.core.draining.load_balancers import exclusion
 from agent.core.draining.load_balancers.targets import is_excluded
 from agent.core.draining.single_replica_overlap import why_eviction_is_unsafe
 from agent.core.draining.suspended_drains import is_drain_suspended, suspend_drain_step
-from agent.core.draining.workloads.pod_storage import loses_data_on_eviction
 from agent.core.draining.workloads.service_endpoints import is_reached_via_own_node
-from agent.core.lifecycle.cordoning.cordon_requests import CordonRequest, CordonState, request_uncordon
+from agent.core.lifecycle.cordoning.cordon_requests import UNCHANGED, CordonRequest, CordonState, request_uncordon
 from agent.core.lifecycle.cordoning.cordons import is_drain_request_applied
 from agent.core.lifecycle.reconcile_results import ReconcileResult
-from agent.core.scheduling.node_fit import pod_fits_node
 from agent.core.scheduling.pod_classification import is_active
-from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import is_cordoned_by_other
-from agent.core.state.host_path_directories import has_host_path_data
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.names import PodKey
 from agent.model.reasons import Reason
@@ -63,7 +58,7 @@ def _is_exempt(cluster: ClusterState, node: Node, pod: Pod) -> bool:
     """Return whether evicting the pod would be pointless, or would lose work or data."""
     if pod.is_tied_to_node or pod.is_finished or must_finish(cluster.snapshot, pod):
         return True
-    if _has_data_while_running(cluster, node, pod):
+    if has_data_while_running(cluster, node, pod):
         return True
     return bool(why_eviction_is_unsafe(cluster, pod))  # an eviction would run it twice on a shared volume
 
@@ -75,7 +70,8 @@ def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, nod
 
     1. A drain began before the data blocked it: suspend that drain.
     2. Only the NodeClaim is deleted: stay in service.
-    3. A pod with data restarts: uncordon. This ends when it is stuck terminating, is bound, or no longer fits here.
+    3. A pod with data restarts: uncordon, so that its replacement can return to the data. Joinery never lifts somebody
+       else's cordon, so such a node goes on to step 4.
     4. Otherwise: cordon, and then evict the pods that are not exempt.
     """
     not_drained = Reason(_REASON_CODE, f"node {node.name} is not drained, because data blocks its removal")
@@ -86,8 +82,7 @@ def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, nod
     if is_only_claim_deleted:
         return ReconcileResult(cordon_request=request_uncordon(not_drained))
 
-    restarting_pod = _terminating_pod_with_data(cluster, node) or _pending_pod_with_data(cluster, node)
-    # Joinery never lifts somebody else's cordon.
+    restarting_pod = find_restarting_pod_with_data(cluster, node)
     if restarting_pod is not None and not is_cordoned_by_other(node, claim):
         reason = Reason(_REASON_CODE, f"node {node.name} is deleted, but pod {restarting_pod.key} needs its data")
         return ReconcileResult(cordon_request=request_uncordon(reason))
@@ -96,7 +91,8 @@ def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, nod
 
 def _partial_drain_step(cluster: ClusterState, drains: DrainPlanner, node: Node) -> ReconcileResult:
     """Return the request to cordon the node or, once it is cordoned, the evictions of the pods that are not exempt."""
-    drain = drains.by_node.get(node.name)  # None if `find_partial_drain` has found nothing to evict
+    # The planner has built this drain from the result of `find_partial_drain`. It has none if that was None.
+    drain = drains.by_node.get(node.name)
     reason = Reason(
         _REASON_CODE,
         f"node {node.name} is being deleted, but holds local data, so Joinery evicts only the pods that do not need "
@@ -107,13 +103,14 @@ def _partial_drain_step(cluster: ClusterState, drains: DrainPlanner, node: Node)
         return ReconcileResult(cordon_request=cordon)
     step = drains.step(drain) or ReconcileResult()
     # The drain's notices are dropped, so that the warning about the node's data is its only one.
-    return ReconcileResult(step.actions, next_at=step.next_at)
+    # The cordon is in place, and `UNCHANGED` keeps it.
+    return ReconcileResult(step.actions, next_at=step.next_at, cordon_request=UNCHANGED)
 
 
 def _cordon_state(cluster: ClusterState, node: Node, drain: Drain | None) -> CordonState:
     """Return ``EXCLUDED`` to also take the node out of its load balancers, or ``CORDONED`` to leave it in them."""
     if is_excluded(node):
-        return CordonState.EXCLUDED
+        return CordonState.EXCLUDED  # once out, it stays out, even after the drain has ended
     if drain is None or _has_exempt_pod_needing_load_balancer(cluster, node, drain):
         return CordonState.CORDONED
     return CordonState.EXCLUDED if exclusion.should_be_excluded(cluster, drain) else CordonState.CORDONED
@@ -126,57 +123,3 @@ def _has_exempt_pod_needing_load_balancer(cluster: ClusterState, node: Node, dra
         if outlasts_drain and not pod.is_tied_to_node and is_reached_via_own_node(cluster, pod):
             return True
     return False
-
-
-def _terminating_pod_with_data(cluster: ClusterState, node: Node) -> Pod | None:
-    """Return a terminating pod whose replacement would start elsewhere, without its data, if the node were cordoned."""
-    for pod in cluster.pods_by_node.get(node.name, ()):
-        is_terminating = pod.meta.deleted_at is not None and must_stop_before_termination(pod, cluster.snapshot.now)
-        if is_terminating and pod.restart_policy == "Always" and _has_data_while_terminating(cluster, node, pod):
-            return pod
-    return None
-
-
-def _pending_pod_with_data(cluster: ClusterState, node: Node) -> Pod | None:
-    """Return a pending pod that has data on the node's disks, and would fit there without the cordon."""
-    running_owners = {pod.owner_uid for pod in cluster.pods_by_node.get(node.name, ()) if is_active(pod)}
-    taints_if_uncordoned = [taint for taint in node.undisrupted_taints if taint.key != UNSCHEDULABLE.key]
-    for pod in cluster.unbound_pods:
-        if not is_active(pod) or pod.is_tied_to_node:
-            continue
-        has_data = _has_data_while_pending(cluster, node, pod, is_workload_running=pod.owner_uid in running_owners)
-        if has_data and pod_fits_node(cluster, pod, node, taints_if_uncordoned):
-            return pod
-    return None
-
-
-# Which data ties a pod to the node:
-#
-#                                     running   terminating   pending
-#   memory, emptyDir                  yes       no (1)        no
-#   hostPath directory                yes       yes           if recorded for this node (2)
-#   local volume without `pvc_key`    yes       yes           yes
-#   local volume with `pvc_key`       yes       no (3)        yes
-#
-# (1) It ends with the pod in any case.
-# (2) The pod has not run yet, so its spec does not show on which node the files are.
-# (3) The replacement can run nowhere else, so it stays pending, and counts then.
-
-
-def _has_data_while_running(cluster: ClusterState, node: Node, pod: Pod) -> bool:
-    if has_host_path_data(pod, cluster.disposable) or loses_data_on_eviction(cluster, pod):
-        return True
-    return any(volume.is_claimed_by(pod) for volume in cluster.local_volumes.get(node.name, ()))
-
-
-def _has_data_while_terminating(cluster: ClusterState, node: Node, pod: Pod) -> bool:
-    if has_host_path_data(pod, cluster.disposable):
-        return True
-    return any(volume.is_claimed_by(pod) and not volume.pvc_key for volume in cluster.local_volumes.get(node.name, ()))
-
-
-def _has_data_while_pending(cluster: ClusterState, node: Node, pod: Pod, *, is_workload_running: bool) -> bool:
-    # An additional replica has left no files here, and can start elsewhere. One that is pinned to a host cannot.
-    is_additional_replica = is_workload_running and not pinned_host(cluster, pod)
-    volumes = cluster.local_volumes.get(node.name, ())
-    return any(v.is_claimed_by(pod) or (not is_additional_replica and v.is_directory_of(pod)) for v in volumes)
