@@ -26,6 +26,7 @@ from agent.core.disruption.terminate_first.method import TerminateFirst
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.exception_barrier import ExceptionBarrier
 from agent.core.state.disruption_policies import policy_of
+from agent.model.actions import DisruptNode
 from agent.model.names import ClaimName
 
 METHODS: Final[tuple[DisruptionMethod, ...]] = (
@@ -46,8 +47,13 @@ METHODS: Final[tuple[DisruptionMethod, ...]] = (
 """The methods in the order they run."""
 
 
-def run_methods(plan: DisruptionPlanBuilder, barrier: ExceptionBarrier, *, allow_voluntary: bool) -> None:
-    """Run every forceful method and, if ``allow_voluntary``, the voluntary ones until one of them disrupts a node."""
+def run_methods(
+    plan: DisruptionPlanBuilder, barrier: ExceptionBarrier, *, allow_voluntary: bool
+) -> Sequence[DisruptNode]:
+    """Run every forceful method and, if ``allow_voluntary``, the voluntary ones until one of them disrupts a node.
+
+    Returns the disruptions that they have added to ``plan``.
+    """
     snapshot = plan.cluster.snapshot
     is_paused_or_lacks_ec2 = snapshot.instances is None or snapshot.configmap.paused
     due_for_forceful = _due_for_forceful_method(plan)
@@ -68,6 +74,7 @@ def run_methods(plan: DisruptionPlanBuilder, barrier: ExceptionBarrier, *, allow
     plan.findings.drop_blockers_of(plan.disrupted)
     # Reports and `waiting_for_jobs` take a blocker's first entry as its earliest deadline.
     plan.findings.sort_blockers_soonest_first()
+    return plan.actions
 
 
 def _due_for_forceful_method(plan: DisruptionPlanBuilder) -> set[ClaimName]:
