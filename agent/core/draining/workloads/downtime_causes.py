@@ -223,6 +223,11 @@ class DowntimeCause(Enum):
         self.advice = str(advice)
         self.edit = advice if isinstance(advice, SuggestedEdit) else None
 
+    @property
+    def advises_maintenance_window(self) -> bool:
+        """Whether the downtime cannot be avoided, so that the user can only choose its time."""
+        return self.advice == MAINTENANCE_WINDOW_ADVICE
+
 
 PDB_CAUSES: Final = frozenset({DowntimeCause.PDB, DowntimeCause.OPERATOR_PDB, DowntimeCause.SEVERAL_PDBS})
 """The causes that ``find_pdb_cause`` returns."""
