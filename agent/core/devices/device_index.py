@@ -114,7 +114,10 @@ class DeviceIndex:
 
     @cached_property
     def _defaulted_capacities(self) -> set[str]:
-        """The names of the shared capacities for which some request for their driver names no amount."""
+        """The names of the shared capacities for which some request for their driver names no amount.
+
+        A name includes a domain, by default its driver. If two drivers do share one, it is defaulted for both.
+        """
         defaulted = set()
         for driver, name in self.shared_capacities:
             requests = (request for request in self._requests if self.driver_of(request.device_class) == driver)
@@ -155,7 +158,7 @@ class DeviceIndex:
 
     def device_counts(self, inventory: DeviceInventory) -> Counter[str]:
         """Return a new counter of each ``devices.joinery.sh/DRIVER``. A shared device counts once per free share."""
-        consumed = dict(inventory.consumed)
+        consumed = dict(inventory.consumed)  # refers to each device by its index in `inventory.free`
         counts: Counter[str] = Counter()
         for device_index, device in enumerate(inventory.free):
             shares = 1

@@ -80,11 +80,17 @@ def _pods_requesting_device_classes(snapshot: Snapshot, extended_resources: Iter
 
 def _scheduler_serves_extended_resources(snapshot: Snapshot, device_class_pods: Iterable[Pod]) -> bool:
     """Return whether this cluster's kube-scheduler serves extended resources from DeviceClasses."""
-    kubelet_versions = filter(None, (parse_major_minor(node.kubelet_version) for node in snapshot.nodes))
-    version = parse_major_minor(snapshot.join_version) or max(kubelet_versions, default=_DRA_EXTENDED_RESOURCES_SINCE)
     # On an older release, a pod that requests a DeviceClass can only have been bound if the feature gate is on.
     is_gate_seen_on = any(pod.node_name is not None for pod in device_class_pods)
-    return version >= _DRA_EXTENDED_RESOURCES_SINCE or is_gate_seen_on
+    return _estimate_scheduler_version(snapshot) >= _DRA_EXTENDED_RESOURCES_SINCE or is_gate_seen_on
+
+
+def _estimate_scheduler_version(snapshot: Snapshot) -> tuple[int, int]:
+    """Return the version for new nodes, else the newest kubelet's: no kubelet may be newer than the control plane."""
+    if join_version := parse_major_minor(snapshot.join_version):
+        return join_version
+    kubelet_versions = filter(None, (parse_major_minor(node.kubelet_version) for node in snapshot.nodes))
+    return max(kubelet_versions, default=_DRA_EXTENDED_RESOURCES_SINCE)  # without any, assume a recent release
 
 
 def _with_unsupported_pods(snapshot: Snapshot, pod_keys: Collection[PodKey]) -> Snapshot:

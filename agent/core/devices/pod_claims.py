@@ -18,7 +18,6 @@ from itertools import product
 from typing import Final, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 
 from agent.core.devices.device_index import DeviceIndex
 from agent.core.scheduling.eviction_rules import find_pdbs_of
@@ -107,7 +106,7 @@ class PodClaimsIndex:
                     result.to_allocate[key] = spec
                     result.is_allocated &= is_allocated
                     if spec.admin_requests and not pod.is_daemonset_pod:
-                        result = self._restricted_to_existing_nodes(result, spec)
+                        self._restrict_to_existing_nodes(result, spec)
         return result
 
     def _classify(self, pod: Pod, index: int, reference: PodResourceClaim) -> _NeedsDevices | _KeepsDevices | _Unusable:
@@ -131,13 +130,13 @@ class PodClaimsIndex:
         missing = f"ResourceClaimTemplate {template_key}" if reference.template else f"ResourceClaim {claim_key}"
         return _Unusable(f"its {missing} does not exist; create it, or correct the pod's resourceClaims")
 
-    def _restricted_to_existing_nodes(self, claims: PodClaims, spec: ResourceClaimSpec) -> PodClaims:
-        node_names = self._devices.nodes_with_devices(spec.admin_requests)
-        if not node_names:
-            return replace(claims, no_launch_reason=_ADMIN_ACCESS_REASON, error=_ADMIN_ACCESS_REASON)
-        on_those_nodes = (Requirement(names.HOSTNAME, "In", node_names),)
-        node_terms = intersect_terms(claims.node_terms, (on_those_nodes,))
-        return replace(claims, no_launch_reason=_ADMIN_ACCESS_REASON, node_terms=node_terms)
+    def _restrict_to_existing_nodes(self, claims: PodClaims, spec: ResourceClaimSpec) -> None:
+        claims.no_launch_reason = _ADMIN_ACCESS_REASON
+        if node_names := self._devices.nodes_with_devices(spec.admin_requests):
+            on_those_nodes = (Requirement(names.HOSTNAME, "In", node_names),)
+            claims.node_terms = intersect_terms(claims.node_terms, (on_those_nodes,))
+        else:
+            claims.error = _ADMIN_ACCESS_REASON
 
     def _must_follow_allocation(self, pod: Pod, claim_key: str, allocation: DeviceAllocation) -> bool:
         """Return True if the pod is tied to the allocated devices, and False if the claim will be released."""

@@ -76,8 +76,9 @@ def _min_counter_consumption(index: DeviceIndex, request: DeviceRequest) -> dict
             is_selected(request.selectors, device, index.matches)
             and compute_consumed_capacities(request, device) is not None
         ):
-            # Only the first allocation of a shared partition consumes counters, so this one may consume none.
-            per_device.append({} if device.is_shareable else {use.name: use.amount for use in device.counters})
+            if device.is_shareable:
+                return {}  # only the first allocation of a shared partition consumes counters, so the least is none
+            per_device.append({use.name: use.amount for use in device.counters})
     return _common_minimum(per_device)
 
 

@@ -117,7 +117,8 @@ def _build_note(cluster: ClusterState, replicas: ColocatedReplicas, service: Ser
     ]
     # A spread constraint would leave a replica Pending, or take it away from its data.
     is_tied = any(_is_tied_to_node(cluster, pod) for pod in replicas.pods)
-    if not is_tied and not fixed_worker_directory(cluster, replicas):
+    uses_host_path_on_fixed_worker = bool(fixed_worker_directory(cluster, replicas))
+    if not is_tied and not uses_host_path_on_fixed_worker:
         parts.append(_spread_advice(cluster, replicas, service))
     return ColocationNote(service_name, title, "; ".join(parts))
 
@@ -153,6 +154,7 @@ def _spread_command(workload: Workload, service: Service, replica_count: int) ->
         "minDomains": 2,  # without it, a single node has no skew
         "whenUnsatisfiable": "DoNotSchedule",
         "nodeTaintsPolicy": "Honor",
+        # A Service's selector has exactly one value for each label.
         "labelSelector": {"matchLabels": {label.key: label.values[0] for label in service.selector or ()}},
     }
     if workload.kind == "Deployment":

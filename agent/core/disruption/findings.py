@@ -59,7 +59,10 @@ class Findings:
                 self._blocked[index] = replace(entry, message=message)
 
     def replace_blockers(self, entry_by_node: Mapping[str, BlockedNode], reasons: Collection[ReasonCode]) -> None:
-        """Put these entries first, in place of their nodes' entries for the ``reasons`` and as unconsolidatable."""
+        """Give each of these nodes one new entry, and drop its entries for the ``reasons`` and in ``unconsolidatable``.
+
+        The new entries go first, because reports take a blocker's first entry as its earliest deadline.
+        """
         unchanged = [entry for entry in self._blocked if entry.node not in entry_by_node or entry.reason not in reasons]
         self._blocked = [*entry_by_node.values(), *unchanged]
         unconsolidatable = (entry for entry in self.consolidation.unconsolidatable if entry.node not in entry_by_node)
