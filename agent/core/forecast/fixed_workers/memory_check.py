@@ -42,7 +42,7 @@ def why_short_of_memory(simulation: Simulation) -> str:
     if risky_pods := _risky_pods_of_first_node(simulation):
         worst = risky_pods[0]
         return f"pod {worst.key} could end up on a node with too little memory: {describe_effective_request(worst)}"
-    for pod, target in simulation.assignments.values():
+    for pod, target in simulation.assignments():
         if target.is_overfull:
             return (
                 f"the node that would take pod {pod.key} has too little memory for the measured usage of its pods and "
@@ -57,15 +57,15 @@ def _risky_pods_of_first_node(simulation: Simulation) -> list[Pod]:
     Nothing tells kube-scheduler to keep underestimated pods apart. So this assumes the worst case for each node in
     turn: it receives every moving underestimated pod that kube-scheduler may put there.
     """
-    before = simulation.before
-    if not before.underestimated_pods:
+    initial = simulation.initial_capacity
+    if not initial.underestimated_pods:
         return []
-    untainted_full_nodes = () if before.measured.daemon_taints_full_workers else before.cluster.once(find_full_nodes)
-    all_assignments = simulation.assignments.values()
+    untainted_full_nodes = () if initial.measured.daemon_taints_full_workers else initial.cluster.once(find_full_nodes)
+    all_assignments = simulation.assignments()
     underestimated_assignments = [
-        assignment for key, assignment in simulation.assignments.items() if key in before.underestimated_pods
+        assignment for assignment in all_assignments if assignment.pod.key in initial.underestimated_pods
     ]
-    moving_bytes = sum(before.needed_bytes(pod) for pod, _ in all_assignments)
+    moving_bytes = sum(initial.needed_bytes(pod) for pod, _ in all_assignments)
     assigned_pods_by_node: dict[str, list[Pod]] = defaultdict(list)
     for pod, target in all_assignments:
         assigned_pods_by_node[target.node.name].append(pod)
@@ -92,16 +92,16 @@ def _risky_pods_on(
     An untainted full worker passes too if none of these pods is underestimated. Without the taint, that means that no
     reschedulable pod among them has any excess, so their requests tell kube-scheduler the truth.
     """
-    resident_pods = (*assigned_pods, *simulation.before.cluster.pods_by_node.get(target.node.name, ()))
+    resident_pods = (*assigned_pods, *simulation.initial_capacity.cluster.pods_by_node.get(target.node.name, ()))
     known_resident_excess = sum(pod.unrequested_memory_bytes for pod in resident_pods)
     stray_pods = [
         pod for pod in possible_strays if _fits_for_kube_scheduler(simulation, pod, target, known_resident_excess)
     ]
     if not stray_pods and not assigned_pods:
         return []  # the removal changes nothing on this node
-    if sum(map(simulation.before.needed_bytes, stray_pods)) <= target.unused_bytes:
+    if sum(map(simulation.initial_capacity.needed_bytes, stray_pods)) <= target.unused_bytes:
         return []
-    underestimated = simulation.before.underestimated_pods
+    underestimated = simulation.initial_capacity.underestimated_pods
     risky_pods = [underestimated[pod.key] for pod in (*stray_pods, *resident_pods) if pod.key in underestimated]
     return sorted(risky_pods, key=lambda pod: (-pod.unrequested_memory_bytes, pod.key))
 

@@ -5,12 +5,15 @@ requests, but pods may use more memory than they request. So the simulation also
 plan packs pods, whereas kube-scheduler spreads them, so the simulation may move a pod to an emptier node. It never adds
 a node. ``memory_check`` and ``spread_check`` judge the result.
 
-A pod's *excess* (``Pod.unrequested_memory_bytes``) is the memory that it uses beyond its request. Take a pod that
-requests 1 GiB, of which the daemon remembers a peak of 2 GiB, while only the command measures its present 3 GiB. Its
-``Pod.requests`` holds 2 GiB, half of that excess. It is *underestimated*, and its ``needed_bytes`` are at least 3 GiB.
+A pod's *excess* is the memory that it uses beyond its manifest's request. The daemon may know only part of it:
+
+    manifest   daemon knows   command measures   ``Pod.requests``   ``needed_bytes``
+    1 GiB      no excess      0.5 GiB            1 GiB              0.5 GiB
+    1 GiB      2 GiB peak     0.5 GiB            2 GiB              2 GiB
+    1 GiB      2 GiB peak     3 GiB              2 GiB              3 GiB or more (the pod is *underestimated*)
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -29,6 +32,7 @@ from agent.model.actions import Launch
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import PodKey
+from agent.model.plan import Placement
 from agent.model.resources import Resources
 
 
@@ -40,9 +44,18 @@ class Target:
     zone: str
     """``UNKNOWN_ZONE`` if it is not known, as for a launch that EC2 may put into one of several zones."""
     unrequested: Resources
-    """What is free according to the pods' requests. ``_assign`` updates this and ``unused_bytes``, even below zero."""
+    """What is free according to the pods' requests."""
     unused_bytes: int
-    """The memory that is free according to the pods' usage."""
+    """The memory that is free according to the pods' ``needed_bytes``."""
+
+    def add(self, requests: Resources, needed_bytes: int) -> None:
+        """Subtract a pod from the free capacity, which may become negative."""
+        self.unrequested -= requests
+        self.unused_bytes -= needed_bytes
+
+    def remove(self, requests: Resources, needed_bytes: int) -> None:
+        self.unrequested += requests
+        self.unused_bytes += needed_bytes
 
     @property
     def is_overfull(self) -> bool:
@@ -68,16 +81,18 @@ class FreeCapacity:
         self.cluster = ClusterState.of(with_used_memory(snapshot))
         self.measured = measured
         self.underestimated_pods = find_underestimated_pods(snapshot, measured)
-        """Copies of these pods, whose requests include their whole excess."""
+        """Copies for ``memory_check``, whose requests include their whole excess."""
+        self._request_plus_excess_bytes = {
+            pod.key: pod.requests.memory_bytes
+            for pod in (*self.cluster.snapshot.pods, *self.underestimated_pods.values())
+            if pod.unrequested_memory_bytes
+        }
+        """For each pod that has an excess. An underestimated pod's copy overrides what the daemon knows."""
         self.targets = [self._target_for_node(node) for node in self.cluster.snapshot.nodes]
 
     def needed_bytes(self, pod: Pod) -> int:
         """Return the memory that a pod uses now. For a pod with an excess, return at least its request plus excess."""
-        used_bytes = self.measured.memory_of(pod)
-        with_whole_excess = self.underestimated_pods.get(pod.key, pod)
-        if not with_whole_excess.unrequested_memory_bytes:
-            return used_bytes
-        return max(used_bytes, with_whole_excess.requests.memory_bytes)
+        return max(self.measured.memory_of(pod), self._request_plus_excess_bytes.get(pod.key, 0))
 
     def target_for_launch(self, launch: Launch, planned_pods: list[Pod]) -> Target:
         """Return the launched node as a target that runs only its DaemonSets so far."""
@@ -91,6 +106,7 @@ class FreeCapacity:
 
     def _target_for_node(self, node: Node) -> Target:
         pods = [pod for pod in self.cluster.pods_by_node.get(node.name, ()) if not pod.is_finished]
+        # The overhead includes the pods that are tied to the node, such as those of DaemonSets.
         used_bytes = sum(self.needed_bytes(pod) for pod in pods if not pod.is_tied_to_node)
         used_bytes += self.measured.overhead_of(self.cluster, node.name)
         unrequested = _safely_allocatable(node) - Resources.total(pod.requests for pod in pods)
@@ -102,58 +118,67 @@ class Simulation:
     """The nodes that remain or are launched, and the target of each pod that moves.
 
     Each pod starts on its target in the forecast, or on an emptier node if that target lacks memory. Afterwards, only
-    ``try_to_reassign`` changes ``assignments`` and the free capacity of the ``targets``.
+    ``try_to_reassign`` moves it. A pod that is planned for a NodeClaim without a node has no target and is not checked.
     """
 
     def __init__(self, free_capacity: FreeCapacity, removed_nodes: Collection[str], forecast: PodDestinations) -> None:
-        self.before = free_capacity
+        self.initial_capacity = free_capacity
         self.tainted_nodes = nodes_tainted_during_moves(free_capacity.cluster, forecast.placements)
-        """The workers whose memory is full, and which the daemon therefore taints PreferNoSchedule."""
-        moving_pods = {pod.key: pod for pod in moving_pods_of(free_capacity.cluster, removed_nodes)}
+        """The full workers, which the daemon taints PreferNoSchedule. That forbids no pod, so reassigning ignores it.
 
+        ``spread_check`` reads this, because kube-scheduler may prefer to put a replica elsewhere.
+        """
+        self._pods = {pod.key: pod for pod in moving_pods_of(free_capacity.cluster, removed_nodes)}
         remaining = [copy(target) for target in free_capacity.targets if target.node.name not in removed_nodes]
-        launched: dict[int, Target] = {}
-        for launch in forecast.launches:
-            # A launch may also hold pods that are Pending anyway, whereas the placements are only of moving pods.
-            planned_pods = [moving_pods[key] for key in launch.pods if key in moving_pods]
-            launched[launch.id] = free_capacity.target_for_launch(launch, planned_pods)
+        launched = {launch.id: self._launched_target(launch) for launch in forecast.launches}
         self.targets: dict[str, Target] = {target.node.name: target for target in (*remaining, *launched.values())}
-
-        self.assignments: dict[PodKey, Assignment] = {}
-        # A pod that is planned for a NodeClaim without a node has no target here, and is not checked.
-        for placement in forecast.placements:
-            if placement.node in self.targets:
-                self._assign(moving_pods[placement.pod], self.targets[placement.node])
-            elif placement.launch in launched:
-                self._assign(moving_pods[placement.pod], launched[placement.launch])
+        self.target_name_by_pod: dict[PodKey, str] = {}
+        self._assign_as_planned(forecast.placements, launched)
         self._relieve_overfull_nodes()
+
+    def _launched_target(self, launch: Launch) -> Target:
+        # A launch may also hold pods that are Pending anyway, and those do not move.
+        planned_pods = [self._pods[key] for key in launch.pods if key in self._pods]
+        return self.initial_capacity.target_for_launch(launch, planned_pods)
+
+    def _assign_as_planned(self, placements: Iterable[Placement], launched: Mapping[int, Target]) -> None:
+        for placement in placements:
+            if placement.node in self.targets:
+                self._assign(self._pods[placement.pod], self.targets[placement.node])
+            elif placement.launch in launched:
+                self._assign(self._pods[placement.pod], launched[placement.launch])
+
+    def _relieve_overfull_nodes(self) -> None:
+        """Reassign the pods whose target lacks memory, the largest first, where another target has enough."""
+        pods = [self._pods[key] for key in self.target_name_by_pod]
+        for pod in sorted(pods, key=lambda pod: -self.initial_capacity.needed_bytes(pod)):
+            if self.target_of(pod).is_overfull:
+                self.try_to_reassign(pod, self.targets.values())
+
+    def target_of(self, pod: Pod) -> Target:
+        return self.targets[self.target_name_by_pod[pod.key]]
+
+    def assignments(self) -> list[Assignment]:
+        return [Assignment(self._pods[key], self.targets[name]) for key, name in self.target_name_by_pod.items()]
 
     def fork(self) -> Simulation:
         """Return a copy whose pods can be reassigned without changing this simulation."""
         fork = copy(self)
         fork.targets = {name: copy(target) for name, target in self.targets.items()}
-        fork.assignments = {
-            key: Assignment(pod, fork.targets[target.node.name]) for key, (pod, target) in self.assignments.items()
-        }
+        fork.target_name_by_pod = dict(self.target_name_by_pod)
         return fork
-
-    def _relieve_overfull_nodes(self) -> None:
-        """Reassign the pods whose target lacks memory, the largest first, where another target has enough."""
-        pods = [assignment.pod for assignment in self.assignments.values()]
-        for pod in sorted(pods, key=lambda pod: -self.before.needed_bytes(pod)):
-            if self.assignments[pod.key].target.is_overfull:
-                self.try_to_reassign(pod, self.targets.values())
 
     def may_schedule(self, pod: Pod, node: Node, free: Resources) -> bool:
         """Return whether the pod fits in ``free`` and may run on the node. Rules about other pods are ignored."""
         is_schedulable = node.ready == "True" and not node.unschedulable
-        return is_schedulable and pod.requests.fits_in(free) and node_allows_pod(self.before.cluster, pod, node)
+        cluster = self.initial_capacity.cluster
+        return is_schedulable and pod.requests.fits_in(free) and node_allows_pod(cluster, pod, node)
 
     def try_to_reassign(self, pod: Pod, targets: Iterable[Target]) -> None:
         """Assign the pod to the emptiest of these targets that can run it. If none can, its target does not change."""
         if pod.affinity or pod.anti_affinity or pod.host_ports or any(spread.hard for spread in pod.spread):
             return  # where it can run depends on other pods, which ``may_schedule`` does not check
-        needed_bytes = self.before.needed_bytes(pod)
+        needed_bytes = self.initial_capacity.needed_bytes(pod)
         targets_with_memory = (target for target in targets if needed_bytes <= target.unused_bytes)
         for target in sorted(targets_with_memory, key=lambda target: -target.unused_bytes):
             if self.may_schedule(pod, target.node, target.unrequested):
@@ -162,14 +187,11 @@ class Simulation:
 
     def _assign(self, pod: Pod, target: Target) -> None:
         """Put the pod on the target, and free its capacity on its previous target."""
-        needed_bytes = self.before.needed_bytes(pod)
-        if pod.key in self.assignments:
-            previous_target = self.assignments[pod.key].target
-            previous_target.unrequested += pod.requests
-            previous_target.unused_bytes += needed_bytes
-        target.unrequested -= pod.requests
-        target.unused_bytes -= needed_bytes
-        self.assignments[pod.key] = Assignment(pod, target)
+        needed_bytes = self.initial_capacity.needed_bytes(pod)
+        if pod.key in self.target_name_by_pod:
+            self.target_of(pod).remove(pod.requests, needed_bytes)
+        target.add(pod.requests, needed_bytes)
+        self.target_name_by_pod[pod.key] = target.node.name
 
 
 def _total_memory_bytes(node: Node) -> int:

@@ -19,7 +19,7 @@ def why_spread_is_lost(simulation: Simulation, removed_nodes: Collection[str]) -
     """Return a message about the first workload that cannot remain spread, or "" if all can."""
     # All workloads share one fork, so that free capacity is not used twice.
     fork = simulation.fork()
-    for topology_key, replicas in simulation.before.cluster.once(workloads_on_several_nodes):
+    for topology_key, replicas in simulation.initial_capacity.cluster.once(workloads_on_several_nodes):
         is_affected = any(pod.node_name in removed_nodes for pod in replicas)
         if is_affected and not _try_to_spread(fork, topology_key, replicas):
             location = "in one zone" if topology_key == names.ZONE else "on one node"
@@ -31,7 +31,7 @@ def why_spread_is_lost(simulation: Simulation, removed_nodes: Collection[str]) -
 
 def _try_to_spread(simulation: Simulation, topology_key: str, replicas: list[Pod]) -> bool:
     """Reassign moving replicas until the workload is in two domains of the key. Return False if that fails."""
-    moving_replicas = [pod for pod in replicas if pod.key in simulation.assignments]
+    moving_replicas = [pod for pod in replicas if pod.key in simulation.target_name_by_pod]
     if not moving_replicas:
         return True  # the removal changes nothing for this workload
     for pod in moving_replicas:
@@ -40,7 +40,7 @@ def _try_to_spread(simulation: Simulation, topology_key: str, replicas: list[Pod
         other_replicas = (other for other in replicas if other is not pod)
         # An unknown zone may turn out to be that of the other replicas, so it counts as taken.
         taken_domains = _domains_of(simulation, other_replicas, topology_key) | {UNKNOWN_ZONE}
-        planned_target = simulation.assignments[pod.key].target
+        planned_target = simulation.target_of(pod)
         is_domain_taken = planned_target.domain(topology_key) in taken_domains
         if is_domain_taken or _is_repelled_by_taint(simulation, pod, planned_target):
             alternatives = (
@@ -54,11 +54,14 @@ def _try_to_spread(simulation: Simulation, topology_key: str, replicas: list[Pod
 
 
 def _domains_of(simulation: Simulation, pods: Iterable[Pod], topology_key: str) -> set[str]:
-    """Return the topology domains in which these pods would run, as far as they are known."""
+    """Return the topology domains in which these pods would run.
+
+    An unknown zone does not count. Nor does a target whose taint repels the pod, because the pod may land elsewhere.
+    """
     domains: set[str] = set()
     for pod in pods:
-        if pod.key in simulation.assignments:
-            target = simulation.assignments[pod.key].target
+        if pod.key in simulation.target_name_by_pod:
+            target = simulation.target_of(pod)
             if not _is_repelled_by_taint(simulation, pod, target):
                 domains.add(target.domain(topology_key))
         elif pod.node_name in simulation.targets:
@@ -74,7 +77,7 @@ def _is_repelled_by_taint(simulation: Simulation, pod: Pod, target: Target) -> b
         other.node for other in simulation.targets.values() if other.node.name not in simulation.tainted_nodes
     )
     return any(
-        is_candidate_node(simulation.before.cluster, pod, node) and prefers_untainted(pod, target.node, node)
+        is_candidate_node(simulation.initial_capacity.cluster, pod, node) and prefers_untainted(pod, target.node, node)
         for node in untainted_nodes
         if node.ready == "True" and not node.unschedulable
     )
