@@ -91,7 +91,7 @@ def with_commitments(
     account = read_account(report.snapshot, report.fleet, sources.settings, sources.kubeconfig, sources.region)
     if account.commitments:
         # ``lost_coverage`` computes the price of the commitments that a step would leave unused.
-        facts = msgspec.structs.replace(advice.facts, lost_coverage=account.lost_coverage)
+        facts = msgspec.structs.replace(advice.facts, compute_lost_coverage=account.lost_coverage)
         advice = msgspec.structs.replace(advice, facts=facts)
     return msgspec.structs.replace(report, advice=advice, account=account)
 

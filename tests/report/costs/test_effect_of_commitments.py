@@ -132,7 +132,7 @@ def paid_for(team, *commitments, **facts):
     """Return the report for a team of t3.medium workers with these commitments."""
     instances = {node.name: RunningInstance("t3.medium", ZONE_A, price_nano_usd=MEDIUM) for node in team.nodes}
     account = AccountCommitments(commitments, nodes=instances)
-    return replace(team.report(lost_coverage=account.lost_coverage, **facts), account=account)
+    return replace(team.report(compute_lost_coverage=account.lost_coverage, **facts), account=account)
 
 
 def four_workers():

@@ -7,6 +7,7 @@ Start with ``pod_destinations``, which runs the daemon's own decision as if some
 ``replacement_forecast`` adds the ``replacement_blockers`` and the warnings that `joinery replace` shows.
 ``removable_workers`` predicts destinations for many sets of workers, to find one that is safe and saves money.
 ``worker_selection`` grows and prunes the set, and ``removal_safety`` judges each of those sets.
+``uncovered_workers`` tells it which workers no Reserved Instance or Savings Plan pays for.
 ``cost_reduction_steps`` has the edits, such as allowing spot instances, after which that search may save more.
 ``shared_nodes`` (with ``shared_pool``) and ``declared_needs`` are two larger edits, and ``edited_cluster`` holds the
 result of any edit.

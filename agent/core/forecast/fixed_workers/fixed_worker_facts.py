@@ -35,7 +35,7 @@ class FixedWorkerFacts(msgspec.Struct, frozen=True):
     extras_price_by_node: Mapping[str, int] = {}
     extras_price_by_class: Mapping[str, int] = {}
     """For a new node, by the name of its EC2NodeClass."""
-    lost_coverage: LostCoverageFunction = no_commitments
+    compute_lost_coverage: LostCoverageFunction = no_commitments
 
     # Reasons to keep a node, as messages for the user
     data_messages: Mapping[str, str] = {}
@@ -78,4 +78,4 @@ class FixedWorkerFacts(msgspec.Struct, frozen=True):
 
     def coverage_lost_by(self, removed_nodes: Collection[str], launches: Sequence[Launch]) -> int:
         """Return how much of the commitments is left unused if the launches replace these nodes."""
-        return self.lost_coverage(removed_nodes, launches, self.running_share)
+        return self.compute_lost_coverage(removed_nodes, launches, self.running_share)

@@ -7,7 +7,7 @@ Messages have no capital letter or period, because reports embed them in sentenc
 """
 
 from enum import StrEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 from agent.core.disruption_blockers.data_blockers import find_data_blocker
 from agent.core.draining.eviction_order import CRITICAL_PRIORITY_CLASSES
@@ -57,8 +57,11 @@ class KeepCause(StrEnum):
     """Information is missing, or the search has not examined the node."""
 
 
-KeepReason = tuple[KeepCause, str]
-"""Why a fixed node is kept: the cause, and a message for the user."""
+class KeepReason(NamedTuple):
+    """Why a fixed node is kept."""
+
+    cause: KeepCause
+    message: str
 
 
 def why_never_removable(cluster: ClusterState, node: Node, facts: FixedWorkerFacts) -> KeepReason | None:
@@ -68,28 +71,30 @@ def why_never_removable(cluster: ClusterState, node: Node, facts: FixedWorkerFac
     so if those were checked earlier, they would hide data or a pod that cannot move.
     """
     if node.is_control_plane:
-        return KeepCause.CONTROL_PLANE, "it is a control plane node"
+        return KeepReason(KeepCause.CONTROL_PLANE, "it is a control plane node")
     if is_drained_fixed_worker(node):
-        return KeepCause.ALREADY_DRAINED, "it is already drained, and only its instance remains to be terminated"
+        return KeepReason(
+            KeepCause.ALREADY_DRAINED, "it is already drained, and only its instance remains to be terminated"
+        )
 
     server_message = facts.server_messages.get(node.name)
     data_message = _describe_data(cluster, node) or facts.data_messages.get(node.name)
     if data_message:
         # Name both, because one annotation may mark both as disposable.
-        return KeepCause.DATA, (f"{data_message}; {server_message}" if server_message else data_message)
+        return KeepReason(KeepCause.DATA, f"{data_message}; {server_message}" if server_message else data_message)
     if server_message:
-        return KeepCause.SERVER, server_message
+        return KeepReason(KeepCause.SERVER, server_message)
 
     if (blocker := find_data_blocker(cluster, node)) is not None:
-        return KeepCause.PODS, blocker.message
+        return KeepReason(KeepCause.PODS, blocker.message)
     if unmovable := unmovable_pods(cluster, cluster.pods_by_node.get(node.name, ())):
-        return KeepCause.PODS, f"pod {unmovable[0].pod.key} {unmovable[0].message}"
+        return KeepReason(KeepCause.PODS, f"pod {unmovable[0].pod.key} {unmovable[0].message}")
     if node.name in facts.traffic_messages:
-        return KeepCause.TRAFFIC, facts.traffic_messages[node.name]
+        return KeepReason(KeepCause.TRAFFIC, facts.traffic_messages[node.name])
     if not facts.may_use_control_plane and (message := _describe_move_to_control_plane(cluster, node)):
-        return KeepCause.UNTAINTED_CONTROL_PLANE, message
+        return KeepReason(KeepCause.UNTAINTED_CONTROL_PLANE, message)
     if not facts.prices[node.name]:
-        return KeepCause.UNKNOWN, "its price is not known"  # the search divides by a candidate's price
+        return KeepReason(KeepCause.UNKNOWN, "its price is not known")  # the search divides by a candidate's price
     return None
 
 

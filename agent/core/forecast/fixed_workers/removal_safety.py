@@ -25,7 +25,7 @@ from agent.core.state.cluster import ClusterState
 from agent.model.actions import Launch
 from agent.model.inputs.snapshot import Snapshot
 
-_ONLY_TEMPORARY_NODES: Final = (
+_ONLY_TEMPORARY_NODES: Final = KeepReason(
     KeepCause.UNKNOWN,
     (
         "pods fit only on nodes that Joinery may have launched for a temporary load peak; run this command again at "
@@ -101,6 +101,7 @@ class SafetyCheck:
     def __init__(
         self, forecaster: Forecaster, facts: FixedWorkerFacts, snapshot_with_temporary_nodes: Snapshot
     ) -> None:
+        """The forecaster's snapshot lacks the nodes launched for a burst. The other only serves to explain a "no"."""
         self._forecaster = forecaster
         self._cluster = forecaster.cluster
         self._facts = facts
@@ -110,26 +111,26 @@ class SafetyCheck:
     def why_not_removable(self, nodes: frozenset[str]) -> KeepReason | None:
         """Return why these nodes cannot be removed together, or None if they can."""
         if message := next(warn_of_stranded_workloads(self._cluster, nodes, self._facts.idle_workloads), ""):
-            return KeepCause.NEEDED_BY_IDLE_WORKLOAD, message
+            return KeepReason(KeepCause.NEEDED_BY_IDLE_WORKLOAD, message)
         forecast = self._forecaster.forecast(nodes)
         if forecast.missing_information:
-            return KeepCause.UNKNOWN, forecast.missing_information
+            return KeepReason(KeepCause.UNKNOWN, forecast.missing_information)
         if forecast.load_balancer_blockers:
-            return KeepCause.PODS, next(iter(forecast.load_balancer_blockers.values()))
+            return KeepReason(KeepCause.PODS, next(iter(forecast.load_balancer_blockers.values())))
         if forecast.unschedulable:
             return self._why_unschedulable(nodes, forecast)
         if message := why_unsafe(self._free_capacity, nodes, forecast):
-            return KeepCause.MEMORY_OR_SPREAD, message
+            return KeepReason(KeepCause.MEMORY_OR_SPREAD, message)
         message = describe_cpu_shortage(self._cluster, nodes, forecast, self._facts.measured)
-        return (KeepCause.CPU, message) if message else None
+        return KeepReason(KeepCause.CPU, message) if message else None
 
     def _why_unschedulable(self, nodes: frozenset[str], forecast: RemovalForecast) -> KeepReason:
         """Return the reason for keeping nodes, some of whose pods the forecast could not schedule."""
         if not self._cluster.snapshot.pools:
-            return KeepCause.PODS, "pods would fit on no remaining node, and there is no NodePool"
+            return KeepReason(KeepCause.PODS, "pods would fit on no remaining node, and there is no NodePool")
         if self._fits_with_temporary_nodes(nodes):
             return _ONLY_TEMPORARY_NODES
-        return KeepCause.PODS, f"pod {forecast.unschedulable[0].pod} would be unschedulable"
+        return KeepReason(KeepCause.PODS, f"pod {forecast.unschedulable[0].pod} would be unschedulable")
 
     def _fits_with_temporary_nodes(self, nodes: frozenset[str]) -> bool:
         """Return whether all pods of these nodes could be rescheduled if Joinery's temporary nodes counted too."""

@@ -1,7 +1,8 @@
 """Grows and prunes a set of fixed workers (nodes that Joinery did not launch) that is safe to remove.
 
-These are the two moves of the greedy search in ``removable_workers``. Each set that is tried costs a full decision of
-the daemon, so both try few. Prices are in nano-dollars per hour. Commitments are Reserved Instances and Savings Plans.
+These are the two moves of the greedy search in ``removable_workers``. Each new set costs a full decision of the
+daemon, which ``Forecaster`` caches, so both try few. Prices are in nano-dollars per hour. Commitments are Reserved
+Instances and Savings Plans.
 """
 
 from collections import Counter
@@ -18,8 +19,8 @@ from agent.model.names import NodeName
 _ENOUGH_PROFITABLE_PER_PRICE: Final = 3
 """Once this many workers of one group and price have proved worth removing, the others are assumed to be too."""
 
-_NO_SAVING: Final = (KeepCause.NO_SAVING, "its pods would cost no less on Joinery's nodes")
-PAID_BY_COMMITMENTS: Final = (KeepCause.PAID_BY_COMMITMENTS, "Reserved Instances or Savings Plans pay for it")
+_NO_SAVING: Final = KeepReason(KeepCause.NO_SAVING, "its pods would cost no less on Joinery's nodes")
+PAID_BY_COMMITMENTS: Final = KeepReason(KeepCause.PAID_BY_COMMITMENTS, "Reserved Instances or Savings Plans pay for it")
 
 type Group = Sequence[str]
 """The names of the candidates that have the same taints, the most expensive first."""
@@ -61,7 +62,7 @@ class Selection:
             middle = len(untried_groups) // 2
             self.select(untried_groups[:middle], batch_size)
             self.select(untried_groups[middle:], batch_size)
-        elif len(first_group) > max(1, batch_size):
+        elif len(first_group) > batch_size:
             middle = len(first_group) // 2
             self.select([first_group[:middle]], batch_size)
             self.select([first_group[middle:]], batch_size)
