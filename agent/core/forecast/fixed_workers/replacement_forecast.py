@@ -1,11 +1,15 @@
 """Forecasts the replacement of some fixed workers (nodes that Joinery did not launch), for `joinery replace`.
 
 It combines ``pod_destinations`` and ``replacement_blockers``, and adds what the pods would lose on their new nodes.
+
+The command starts a replacement by giving each worker the *replace label*. The daemon's rules then treat the worker as
+leaving, so that it is no target for pods. Most of the forecast therefore looks at the cluster as if it had the labels.
+
 Messages have no capital letter or period, because reports embed them in sentences.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -34,9 +38,6 @@ from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Meta, Node, Pod
 from agent.model.plan import Placement
 
-_FUTURE_NODE: Final = Node(Meta(""))
-"""Stands for a node that does not exist yet, and whose labels are therefore not known."""
-
 
 class ReplacementForecast(PodDestinations, frozen=True):
     """Where the pods would run, what blocks their move, and what they would lose."""
@@ -54,15 +55,16 @@ class ReplacementForecast(PodDestinations, frozen=True):
 
 def forecast_replacement(snapshot: Snapshot, node_names: Collection[str]) -> ReplacementForecast:
     """Return the forecast for replacing these nodes. Raises ``PlanInvalid`` as ``decide`` does."""
-    cluster = ClusterState.of(snapshot)
-    destinations = predict_destinations(cluster, node_names)
-    labeled = ClusterState.of(with_replace_labels(snapshot, node_names))
+    before_labeling = ClusterState.of(snapshot)
+    destinations = predict_destinations(before_labeling, node_names)  # it adds the labels itself
+    as_if_replacing = ClusterState.of(with_replace_labels(snapshot, node_names))
     return ReplacementForecast(
         **msgspec.structs.asdict(destinations),
-        load_balancer_blockers=load_balancer_blockers(cluster, node_names),  # it skips labeled nodes
-        unmovable=unmovable_pods(labeled, moving_pods_of(labeled, node_names)),
-        data_blockers=data_blockers(labeled, node_names),
-        pods_losing_spread=_pods_losing_spread(labeled, destinations.placements),
+        # This check only applies before a replacement starts, so it would find nothing on labeled nodes.
+        load_balancer_blockers=load_balancer_blockers(before_labeling, node_names),
+        unmovable=unmovable_pods(as_if_replacing, moving_pods_of(as_if_replacing, node_names)),
+        data_blockers=data_blockers(as_if_replacing, node_names),
+        pods_losing_spread=_pods_losing_spread(as_if_replacing, destinations.placements),
         drawbacks=describe_drawbacks(snapshot, node_names, destinations),
     )
 
@@ -71,13 +73,13 @@ def describe_drawbacks(
     snapshot: Snapshot, node_names: Collection[str], destinations: PodDestinations
 ) -> tuple[str, ...]:
     """Return warnings about the pods' new nodes: spot or burstable, shut down at times, or below a memory limit."""
-    labeled = ClusterState.of(with_replace_labels(snapshot, node_names))
-    pods = moving_pods_of(labeled, node_names)
+    as_if_replacing = ClusterState.of(with_replace_labels(snapshot, node_names))
+    pods = moving_pods_of(as_if_replacing, node_names)
     placements, launches = destinations.placements, destinations.launches
     messages = (
-        *instance_warnings(labeled, node_names, pods, launches),
-        _closing_time_warning(labeled.snapshot, placements, launches),
-        describe_limit_above_node_memory(pods, node_memory_by_pod(labeled.snapshot, placements, launches)),
+        *instance_warnings(as_if_replacing, node_names, pods, launches),
+        _closing_time_warning(as_if_replacing.snapshot, placements, launches),
+        describe_limit_above_node_memory(pods, node_memory_by_pod(as_if_replacing.snapshot, placements, launches)),
     )
     return tuple(message for message in messages if message)
 
@@ -100,16 +102,42 @@ def _closing_time_warning(snapshot: Snapshot, placements: Sequence[Placement], l
     )
 
 
+class _Target(NamedTuple):
+    """The node on which a replica would run after the replacement."""
+
+    name: str
+    node: Node
+    """A blank one, without labels, if the node does not exist yet."""
+    has_memory_taint: bool
+    """Whether the daemon would taint it PreferNoSchedule because its memory is full."""
+
+
 def _pods_losing_spread(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[str, ...]:
-    """Unlike ``spread_check``, this ignores zones, and does not look for a better placement than the plan's."""
+    """Return the key of one pod of each workload that is on several nodes now, and would probably end up on one.
+
+    Unlike ``spread_check``, this ignores zones, and does not look for a better placement than the plan's.
+    """
+    # Whether a node is full depends on what its pods use, which ``with_used_memory`` adds to their requests.
     tainted_nodes = nodes_tainted_during_moves(ClusterState.of(with_used_memory(cluster.snapshot)), placements)
     nodes = cluster.once(nodes_by_name)
-    target_by_pod: dict[str, str] = {placement.pod: _target_name(placement) for placement in placements}
+    planned_names = {placement.pod: _target_name(placement) for placement in placements}
+    blank_node = Node(Meta(""))
+
+    def target_of(pod: Pod) -> _Target:
+        name = planned_names.get(pod.key, str(pod.node_name))
+        return _Target(name, nodes.get(names.NodeName(name), blank_node), has_memory_taint=name in tainted_nodes)
 
     pod_keys: list[str] = []
     for replicas in replicas_of_each_workload(cluster):
-        current_nodes = {pod.node_name for pod in replicas}
-        if len(current_nodes) > 1 and len(_likely_targets(replicas, target_by_pod, nodes, tainted_nodes)) == 1:
+        if len({pod.node_name for pod in replicas}) <= 1:
+            continue
+        targets = [target_of(pod) for pod in replicas]
+        likely_names = {
+            target.name
+            for pod, target in zip(replicas, targets, strict=True)
+            if pod.key not in planned_names or not _may_join_other_replicas(pod, target, targets)
+        }
+        if len(likely_names) == 1:
             pod_keys.append(min(pod.key for pod in replicas))
     return tuple(sorted(pod_keys))
 
@@ -119,23 +147,8 @@ def _target_name(placement: Placement) -> str:
     return placement.node or placement.claim or f"launch {placement.launch}"
 
 
-def _likely_targets(
-    replicas: Sequence[Pod],
-    target_by_pod: Mapping[str, str],
-    nodes: Mapping[str | None, Node],
-    tainted_nodes: Collection[str],
-) -> set[str]:
-    """Return the names of the nodes on which one workload's replicas would probably run.
-
-    The daemon gives nodes whose memory is full a PreferNoSchedule taint. A replica that is planned for such a node may
-    join the other replicas instead, and then its planned node does not count.
-    """
-    planned = [(pod, target_by_pod.get(pod.key, pod.node_name or "")) for pod in replicas]
-    untainted = [nodes.get(target, _FUTURE_NODE) for _, target in planned if target not in tainted_nodes]
-    likely_targets: set[str] = set()
-    for pod, target in planned:
-        moves_to_tainted_node = pod.key in target_by_pod and target in tainted_nodes
-        is_repelled = moves_to_tainted_node and any(prefers_untainted(pod, nodes[target], node) for node in untainted)
-        if not is_repelled:
-            likely_targets.add(target)
-    return likely_targets
+def _may_join_other_replicas(pod: Pod, target: _Target, workload_targets: Iterable[_Target]) -> bool:
+    """Return whether the target's taint makes kube-scheduler prefer another replica's node for this moving pod."""
+    return target.has_memory_taint and any(
+        prefers_untainted(pod, target.node, other.node) for other in workload_targets if not other.has_memory_taint
+    )
