@@ -5,7 +5,7 @@ that feeds those pods to the daemon's own decision. It uses these modules:
 
 * ``event_queue`` holds the future events and the simulated clock.
 * ``decision_timing`` says when the daemon's decision runs next.
-* ``cluster_changes`` makes every change to pods and nodes.
+* ``cluster_changes`` makes every change to pods and nodes, and counts it in ``replay_totals``.
 * ``replay_records`` defines the input and the result.
 * ``replayed_cluster`` holds the simulated nodes and pending pods, and stands in for kube-scheduler.
 * ``replayed_node`` is one simulated node.

@@ -1,10 +1,9 @@
 """Makes every change to the pods and nodes of a replay (see ``replay``), and schedules the events that follow from it.
 
-Until it ends, a pod is either pending or on a node, which may not have joined yet. A node accepts pods from its launch,
-awaits its drain once it is disrupted, and is gone after the drain.
+Pods are passed along with their key, because ``Pod.key`` builds a new string on each call.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -15,9 +14,11 @@ from agent.core.forecast.cluster_after_plan import predict_launched_node
 from agent.core.forecast.history_replay.decision_timing import DecisionTiming
 from agent.core.forecast.history_replay.event_queue import EventKind, EventQueue
 from agent.core.forecast.history_replay.recorded_workloads import simulated_owner_uid
-from agent.core.forecast.history_replay.replay_records import PodArrival, PodLifetime
+from agent.core.forecast.history_replay.replay_records import PodLifetime
+from agent.core.forecast.history_replay.replay_totals import ReplayTotals
 from agent.core.forecast.history_replay.replayed_cluster import ReplayedCluster
 from agent.core.forecast.history_replay.replayed_node import ReplayedNode
+from agent.core.forecast.history_replay.start_times import StartTimes
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
@@ -25,7 +26,7 @@ from agent.model.actions import Launch
 from agent.model.inputs.snapshot import Snapshot
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName, NodeName, PodKey
-from agent.model.plan import Placement
+from agent.model.plan import Placement, Plan
 from agent.model.resources import ZERO
 
 _DELETION_RECORD_LAG: Final = timedelta(seconds=10)
@@ -33,7 +34,12 @@ _DELETION_RECORD_LAG: Final = timedelta(seconds=10)
 
 
 class ClusterChanges:
-    """The only writer of a ``ReplayedCluster``. It also keeps the totals of what it has done."""
+    """The only writer of a ``ReplayedCluster``. It keeps these invariants:
+
+    * Until it ends, a pod is either in ``pending_pods``, or in both ``_node_by_pod`` and that node's ``pods``.
+    * A node is in ``nodes`` and accepts pods from its launch, even before it has joined. Once it is disrupted, it is in
+      ``nodes_awaiting_drain`` instead, where its pods still run. After the drain, it is in neither.
+    """
 
     def __init__(
         self,
@@ -51,29 +57,15 @@ class ClusterChanges:
         self._lifetimes = lifetimes
         self._began = events.now
         self._node_by_pod: dict[PodKey, ReplayedNode] = {}
-        self._started_pods: set[PodKey] = set()
-        """The pods that have had a node at some time."""
-        self._arrivals: list[PodArrival] = []
-        self.launch_count = 0
-        self.eviction_count = 0
-        self.price_changes: list[tuple[datetime, int]] = [(self._began, 0)]
-
-    def arrivals(self, ended: datetime) -> Iterator[PodArrival]:
-        """Yield the wait of each pod that was created during the replay, including those that never got a node."""
-        yield from self._arrivals
-        for key, lifetime in self._lifetimes.items():
-            if key not in self._started_pods and self._began <= lifetime.created_at < ended:
-                waited_until = min(lifetime.ended_at or ended, ended)
-                yield PodArrival(lifetime, (waited_until - lifetime.created_at).total_seconds(), pool=None)
+        self.totals = ReplayTotals(lifetimes, self._began)
 
     def node_of(self, key: PodKey) -> ReplayedNode | None:
         """Return the pod's node, or None if the pod is pending or does not exist."""
         return self._node_by_pod.get(key)
 
-    def create_pod(self, key: PodKey) -> None:
+    def create_pod(self, key: PodKey, name: str) -> None:
         """Create a recorded pod, and put it on a node or leave it pending."""
         pod = self._lifetimes[key].pod
-        _, _, name = key.rpartition("/")
         meta = replace(pod.meta, name=name, uid=key, created_at=self._events.now)
         owner_uid = simulated_owner_uid(pod, has_moved=False)
         self._try_to_bind(key, replace(pod, meta=meta, owner_uid=owner_uid))
@@ -81,10 +73,9 @@ class ClusterChanges:
     def end_pod(self, key: PodKey) -> None:
         """Remove a running or pending pod, and offer its capacity to the pending pods."""
         self._cluster.pending_pods.pop(key, None)
-        node = self._node_by_pod.pop(key, None)
-        if node is None:
+        if key not in self._node_by_pod:
             return
-        node.remove_pod(key, self._events.now)
+        node = self._unbind(key)
         for pending_key, pending_pod in list(self._cluster.pending_pods.items()):
             self._try_to_bind(pending_key, pending_pod)
         self._schedule_node_checks(node)
@@ -92,13 +83,20 @@ class ClusterChanges:
     def evict_replica(self, pod: Pod, backoffs: Backoffs) -> None:
         """Make a running pod pending, and store the back-offs with which the daemon would remember that."""
         self._cluster.backoffs |= backoffs
-        old_node = self._node_by_pod.pop(pod.key)
-        old_node.remove_pod(pod.key, self._events.now)
-        self._schedule_node_checks(old_node)
-        self._cluster.pending_pods[pod.key] = pod
-        self.eviction_count += 1
+        self._schedule_node_checks(self._unbind(pod.key))
+        self._make_pending(pod.key, pod)
+        self.totals.eviction_count += 1
 
-    def place_pods(self, placements: Iterable[Placement], node_by_launch: Mapping[int, ReplayedNode]) -> None:
+    def apply_plan(self, plan: Plan, disrupted_nodes: Iterable[NodeName], start_times: StartTimes) -> None:
+        """Launch the plan's nodes, place its pods, and replace the disrupted nodes."""
+        node_by_launch = {
+            launch.id: self._launch(launch, start_times.for_pool(launch.draft.pool)) for launch in plan.launches
+        }
+        self._place_pods(plan.placements, node_by_launch)
+        self._replace_nodes(disrupted_nodes, list(node_by_launch.values()))
+        self.totals.record_price(self._events.now, self._cluster.price)
+
+    def _place_pods(self, placements: Iterable[Placement], node_by_launch: Mapping[int, ReplayedNode]) -> None:
         """Start the pending pods on their targets, and reserve capacity on new nodes for the pods that still run."""
         for placement in placements:
             if placement.launch is not None:
@@ -119,27 +117,31 @@ class ClusterChanges:
         if node is not None:
             self._start_pod(key, pod, node)
         elif key not in self._cluster.pending_pods:
-            self._cluster.pending_pods[key] = replace(
-                pod, node_name=None, phase="Pending", unschedulable=True, ready=False
-            )
+            self._make_pending(key, pod)
+
+    def _make_pending(self, key: PodKey, pod: Pod) -> None:
+        self._cluster.pending_pods[key] = replace(pod, node_name=None, phase="Pending", unschedulable=True, ready=False)
+
+    def _unbind(self, key: PodKey) -> ReplayedNode:
+        """Take the pod off its node, and return that node."""
+        node = self._node_by_pod.pop(key)
+        node.remove_pod(key, self._events.now)
+        return node
 
     def _start_pod(self, key: PodKey, pod: Pod, node: ReplayedNode) -> None:
         """Run the pod on this node, as soon as the node has joined."""
         starts_at = max(self._events.now, node.joined_at)
         self._cluster.pending_pods.pop(key, None)
-        if key not in self._started_pods:
-            self._started_pods.add(key)
-            self._handle_first_start(key, pod, node, starts_at)
+        if key not in self.totals.started_pods:
+            self.totals.record_first_start(key, node, starts_at)
+            self._schedule_end(key, pod, starts_at)
         node.add_pod(key, pod, starts_at)
         self._node_by_pod[key] = node
         self._schedule_node_checks(node)
 
-    def _handle_first_start(self, key: PodKey, pod: Pod, node: ReplayedNode, starts_at: datetime) -> None:
-        """Record how long the pod has waited, and schedule its end."""
+    def _schedule_end(self, key: PodKey, pod: Pod, starts_at: datetime) -> None:
+        """Schedule the end of a pod that starts for the first time, if it both ran and ended in the record."""
         lifetime = self._lifetimes[key]
-        if lifetime.created_at >= self._began:
-            waited_seconds = (starts_at - lifetime.created_at).total_seconds()
-            self._arrivals.append(PodArrival(lifetime, waited_seconds, node.pool.name if node.pool else ""))
         if lifetime.scheduled_at is None or lifetime.ended_at is None:
             return
 
@@ -152,12 +154,12 @@ class ClusterChanges:
             ends_at = lifetime.ended_at
         self._events.schedule(max(ends_at - _DELETION_RECORD_LAG, self._events.now), EventKind.POD_ENDED, key)
 
-    def launch(self, launch: Launch, start_time: timedelta) -> ReplayedNode:
-        """Add the launched node to the cluster, and return it. It joins after ``start_time``."""
-        self.launch_count += 1
+    def _launch(self, launch: Launch, startup_duration: timedelta) -> ReplayedNode:
+        """Add the launched node to the cluster, and return it. It joins after ``startup_duration``."""
+        self.totals.launch_count += 1
         pool_name = launch.draft.pool
-        joins_at = self._events.now + start_time
-        draft = replace(launch.draft, name=ClaimName(f"{pool_name}-{self.launch_count}"))
+        joins_at = self._events.now + startup_duration
+        draft = replace(launch.draft, name=ClaimName(f"{pool_name}-{self.totals.launch_count}"))
         claim, node = predict_launched_node(self._initial_state, replace(launch, draft=draft), joins_at)
         # The limit on the launch rate counts NodeClaims by their creation time.
         claim = replace(claim, meta=replace(claim.meta, created_at=self._events.now))
@@ -168,7 +170,7 @@ class ClusterChanges:
         new_node.is_for_headroom = bool(launch.pods) and self._lifetimes.keys().isdisjoint(launch.pods)
         return new_node
 
-    def replace_nodes(self, old_names: Iterable[NodeName], new_nodes: Sequence[ReplayedNode]) -> None:
+    def _replace_nodes(self, old_names: Iterable[NodeName], new_nodes: Sequence[ReplayedNode]) -> None:
         """Stop scheduling pods to the old nodes, and drain them once all new ones have joined. Either may be empty."""
         for node in new_nodes:
             if node.reserved != ZERO:
@@ -184,7 +186,7 @@ class ClusterChanges:
                 self.drain(name)
 
     def release_reservation(self, name: NodeName) -> None:
-        """Free what a new node has reserved for the pods of the nodes that it replaces, unless it is gone."""
+        """Free what a new node has reserved for the pods of the nodes that it replaces, if it accepts pods."""
         if name in self._cluster.nodes:
             self._cluster.nodes[name].release_reservation()
 
@@ -192,30 +194,24 @@ class ClusterChanges:
         """Delete a removed node. Its pods move to other nodes or become pending; those without a controller end."""
         node = self._cluster.nodes_awaiting_drain.pop(name)
         for key, pod in node.pods.items():
-            self.eviction_count += 1
-            del self._node_by_pod[key]
+            self.totals.eviction_count += 1
+            del self._node_by_pod[key]  # the node is discarded, so its own ``pods`` need no update
             if pod.owner_kind:
                 meta = replace(pod.meta, created_at=self._events.now)
                 owner_uid = simulated_owner_uid(pod, has_moved=True)
                 self._try_to_bind(key, replace(pod, meta=meta, owner_uid=owner_uid))
-        self.record_price()
+        self.totals.record_price(self._events.now, self._cluster.price)
         # This also helps pods that were pending because of a limit, which the node no longer counts against.
         if self._cluster.pending_pods:
             self._timing.decide_now()
         if node.pool is not None and node.pool.consolidation_policy in UNDERUTILIZATION_POLICIES:
             self._timing.request_search(self._events.now)
 
-    def record_price(self) -> None:
-        """Add the total price of the nodes to ``price_changes``, if it has changed."""
-        price = self._cluster.price
-        _, last_price = self.price_changes[-1]
-        if price != last_price:
-            self.price_changes.append((self._events.now, price))
-
     def _schedule_node_checks(self, node: ReplayedNode) -> None:
         """Schedule a check of whether the node can be removed, for when its consolidateAfter runs out."""
         pool = node.pool
-        if pool is None or pool.consolidate_after_seconds is None or node.name not in self._cluster.nodes:
+        is_disrupted = node.name not in self._cluster.nodes
+        if pool is None or pool.consolidate_after_seconds is None or is_disrupted:
             return
         if not node.pods:
             self._events.schedule(node.consolidatable_at, EventKind.CHECK_IF_EMPTY, node.name)

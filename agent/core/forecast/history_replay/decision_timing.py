@@ -57,8 +57,6 @@ class DecisionTiming:
         """Schedule an ordinary decision for the present time."""
         self._events.schedule(self._events.now, EventKind.DECIDE)
 
-    def follow_up(self, time: datetime, *, has_work_left: bool) -> None:
-        """Request the next search. Work that a limit or a disruption budget has held back does not wait for it."""
-        self.request_search(time)
-        if has_work_left:
-            self._events.schedule(max(time, self._events.now + _MIN_RETRY_DELAY), EventKind.DECIDE)
+    def schedule_retry(self, not_before: datetime) -> None:
+        """Schedule an ordinary decision for work that a limit or a disruption budget has held back."""
+        self._events.schedule(max(not_before, self._events.now + _MIN_RETRY_DELAY), EventKind.DECIDE)

@@ -21,7 +21,9 @@ class EventKind(Enum):
     TIME_WINDOW_CHANGED = auto()
     """The closing time of a pool, or a time window of its headroom, begins or ends."""
     DECIDE = auto()
+    """The daemon's decision runs, without consolidation."""
     SEARCH = auto()
+    """The decision may run with consolidation. Only ``decision_timing`` schedules this, to space searches out."""
 
 
 class Event(NamedTuple):
@@ -44,7 +46,7 @@ class EventQueue:
         self._sequence = count()
 
     def schedule(self, time: datetime, kind: EventKind, subject: str = "") -> None:
-        """Add an event. One in the past is due at once. For a search, use ``DecisionTiming``."""
+        """Add an event. One in the past is due at once."""
         heappush(self._heap, Event(time, next(self._sequence), kind, subject))
 
     def has_event_before(self, time: datetime) -> bool:
