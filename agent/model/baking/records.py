@@ -92,8 +92,8 @@ class BakeRecord(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     # The latest test that has ended.
     last_test_claim: str = msgspec.field(default="", name="test")
     """The name of its test node's NodeClaim."""
-    tested_at: datetime | None = None
-    """When it ended."""
+    ignore_nodes_before: datetime | None = msgspec.field(default=None, name="testedAt")
+    """When it ended or, if later, when a slow image was withdrawn. Older nodes say nothing about an image any more."""
     inconclusive_tests: int = msgspec.field(default=0, name="voidTests")
     """The number of tests in a row that ended without a result."""
     why_inconclusive: str = msgspec.field(default="", name="whyVoid")
@@ -121,7 +121,7 @@ class BakeRecord(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
             proven_image=previous.proven_image,
             starts=previous.starts,
             last_test_claim=previous.last_test_claim,
-            tested_at=previous.tested_at,
+            ignore_nodes_before=previous.ignore_nodes_before,
         )
 
     def median_start_seconds(self, image: str) -> int | None:
@@ -144,7 +144,7 @@ def read_bake_records(annotations: dict[str, str]) -> dict[str, BakeRecord]:
 
 def _has_time_zones(record: BakeRecord) -> bool:
     """Return whether all times in the record have a time zone. Without one, they cannot be compared with the clock."""
-    times = [record.began_or_failed_at, record.tested_at]
+    times = [record.began_or_failed_at, record.ignore_nodes_before]
     times += [start.ready_at for start in record.starts]
     return all(time.tzinfo for time in times if time is not None)
 

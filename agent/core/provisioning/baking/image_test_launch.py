@@ -9,9 +9,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.lifecycle import image_tests
 from agent.core.lifecycle.image_bakes import bake_recipes
 from agent.core.lifecycle.image_bakes.bake_recipes import BakeRecipe
+from agent.core.lifecycle.image_tests import outcomes
 from agent.core.provisioning.baking.blockers import (
     HELD_BACK,
     MAX_TEST_NODE_PRICE,
@@ -71,7 +71,7 @@ def decide_test_node(
     if not may_launch_now(cycle, node_class):
         return Delay()  # until pod batching, another launch for baking, or a builder's termination has ended
 
-    expires_at = cycle.now + image_tests.time_limit(cycle.cluster, record) + image_tests.TEST_NODE_EXPIRY_MARGIN
+    expires_at = cycle.now + outcomes.time_limit(cycle.cluster, record) + outcomes.TEST_NODE_EXPIRY_MARGIN
     return _as_image_test(launch, image_id, expires_at)
 
 

@@ -11,9 +11,9 @@ one of the container images to pull.
 from datetime import timedelta
 from typing import Final
 
-from agent.core.lifecycle import image_tests
 from agent.core.lifecycle.image_bakes import bake_progress
 from agent.core.lifecycle.image_bakes.bake_recipes import BakeRecipe
+from agent.core.lifecycle.image_tests import outcomes, verdicts
 from agent.core.provisioning.baking.blockers import Blocker, Delay
 from agent.core.provisioning.baking.builder_launch import decide_builder, is_bake_requested
 from agent.core.provisioning.baking.class_condition import UP_TO_DATE
@@ -59,7 +59,7 @@ def plan_next_step(cycle: BakingCycle, progress: ClassProgress, bake: BakeProgre
             "AwaitingNode",
             "the first image is baked once a node of this EC2NodeClass is ready; to bake now: `joinery bake`",
         )
-    if record is not None and (image_id := image_tests.image_to_test(record, newest_image, recipe.base_image)):
+    if record is not None and (image_id := verdicts.image_to_test(record, newest_image, recipe.base_image)):
         return _plan_test(cycle, progress, recipe, record, image_id)
 
     if newest_image is not None and recipe_part_of_bake_id(newest_image.bake) == recipe.id:
@@ -156,10 +156,10 @@ def _plan_test(
     running_names = {test.claim_name for test in progress.tests if test.is_running}
     running_claims = [claim for claim in test_claims if claim.name in running_names]
     if running_claims:
-        if (deadline := image_tests.deadline_of(running_claims[0])) is not None:
+        if (deadline := outcomes.deadline_of(running_claims[0])) is not None:
             cycle.wake_at(deadline)
-    elif record.tested_at and record.inconclusive_tests:
-        retry_at = record.tested_at + _retry_delay(_FIRST_RETRY_DELAY, record.inconclusive_tests)
+    elif (test_ended_at := record.ignore_nodes_before) and record.inconclusive_tests:
+        retry_at = test_ended_at + _retry_delay(_FIRST_RETRY_DELAY, record.inconclusive_tests)
         if cycle.now < retry_at:
             cycle.wake_at(retry_at)
             retry_text = f"the next test is at {retry_at:%Y-%m-%d %H:%M} UTC; to test now: `joinery bake`"

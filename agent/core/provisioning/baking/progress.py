@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.core.lifecycle import image_tests
 from agent.core.lifecycle.image_bakes import bake_progress, builder_capacity, image_expiry
 from agent.core.lifecycle.image_bakes.bake_recipes import BakeRecipe
+from agent.core.lifecycle.image_tests import verdicts
 from agent.core.provisioning.baking.cycle import BakingCycle
 from agent.model import actions, names
 from agent.model.actions import Action
@@ -91,7 +91,7 @@ def _advance_architecture(
 
     # Real nodes come before the test, because an image that they failed to start from must be tested again.
     claims = [claim for claim in cycle.cluster.snapshot.claims if claim.node_class == node_class.name]
-    record = image_tests.with_real_node_starts(cycle.cluster, record, claims, recipe.base_image)
+    record = verdicts.with_real_node_starts(cycle.cluster, record, claims, recipe.base_image)
     images = image_expiry.usable_images(cycle.cluster, cycle.baking, recipe, record)
     record = _without_unusable_proven_image(cycle, record, images)
 
@@ -172,7 +172,7 @@ def _test_claim_without_result(
 ) -> NodeClaim | None:
     """Return the test node of the image that needs a test, unless there is none or the record has its result."""
     newest = usable[0] if usable else None
-    image_id = image_tests.image_to_test(record, newest, recipe.base_image)
+    image_id = verdicts.image_to_test(record, newest, recipe.base_image)
     claim = next((claim for claim in test_claims_of(cycle, node_class) if claim.tested_image == image_id), None)
     return claim if claim is not None and claim.name != record.last_test_claim else None
 
@@ -181,12 +181,12 @@ def _record_if_test_ended(
     cycle: BakingCycle, recipe: BakeRecipe, record: BakeRecord, claim: NodeClaim
 ) -> BakeRecord | None:
     """Return the record with the result of this test node, or None if its test goes on."""
-    updated = image_tests.with_test_result(cycle.cluster, record, claim, recipe.base_image)
+    updated = verdicts.with_test_result(cycle.cluster, record, claim, recipe.base_image)
     if updated != record:
         return updated
     if cycle.may_block_pods(claim):
         cause = "the image's test node was removed to free capacity for pending pods"
-        return image_tests.with_inconclusive_test(record, claim, cause, cycle.now)
+        return verdicts.with_inconclusive_test(record, claim, cause, cycle.now)
     return None
 
 
