@@ -180,7 +180,7 @@ class WorkerReplacement:
         """Set the label that starts a drain. ``node`` must be the Node as it was before this run cordoned it."""
         annotations: dict[str, str] = {}
         if is_cordoned_by_other(node, None):  # record that, so that Joinery never lifts this cordon
-            annotations[names.CORDON_REASON] = CordonAnnotation(CordonReason.REPLACE, has_cordon=False).text
+            annotations[names.CORDON_REASON] = CordonAnnotation(CordonReason.REPLACE, is_joinerys_cordon=False).text
         self._patch_node(node.name, labels={names.REPLACE_LABEL: _DRAIN_REQUESTED}, annotations=annotations)
 
     def _end_drain(self, node: Node) -> None:

@@ -40,13 +40,13 @@ class CordonAnnotation(NamedTuple):
     """The parsed value of the annotation joinery.sh/closed-for."""
 
     reason: CordonReason
-    has_cordon: bool = True
+    is_joinerys_cordon: bool = True
     """Whether Joinery has set the cordon. If not, any cordon on the node is somebody else's."""
 
     @property
     def text(self) -> str:
         """The value as it is stored in the annotation."""
-        suffix = "" if self.has_cordon else _WITHOUT_CORDON_SUFFIX
+        suffix = "" if self.is_joinerys_cordon else _WITHOUT_CORDON_SUFFIX
         return self.reason + suffix
 
 
@@ -54,8 +54,8 @@ def _valid_annotations() -> dict[str, CordonAnnotation]:
     """Return every valid value of the annotation, by its stored text."""
     annotations = {}
     for reason in CordonReason:
-        for has_cordon in (True, False):
-            annotation = CordonAnnotation(reason, has_cordon)
+        for is_joinerys_cordon in (True, False):
+            annotation = CordonAnnotation(reason, is_joinerys_cordon)
             annotations[annotation.text] = annotation
     return annotations
 
@@ -74,7 +74,7 @@ def read_cordon_annotation(node: Node, claim: NodeClaim | None) -> CordonAnnotat
     annotation = _ANNOTATIONS_BY_TEXT.get(annotations[names.CORDON_REASON])
     # A user can take over the cordon of a new node by removing the annotation joinery.sh/starting.
     if annotation == CordonAnnotation(CordonReason.START) and names.STARTUP_CORDON not in annotations:
-        return CordonAnnotation(CordonReason.START, has_cordon=False)
+        return CordonAnnotation(CordonReason.START, is_joinerys_cordon=False)
     return annotation
 
 
@@ -86,7 +86,7 @@ def _infer_from_old_release(node: Node, claim: NodeClaim | None) -> CordonAnnota
     annotations = node.meta.annotations
     is_draining = claim is not None and claim.condition("Drained") is not None and node.is_disrupted
     if is_draining or is_excluded_by_drain(node):
-        return CordonAnnotation(CordonReason.DRAIN, has_cordon=node.unschedulable)
+        return CordonAnnotation(CordonReason.DRAIN, is_joinerys_cordon=node.unschedulable)
     if names.LEGACY_CORDONED_FOR_RETURN in annotations:
         return CordonAnnotation(CordonReason.ROLLBACK)
     if names.CORDONED_AT in annotations:
@@ -105,7 +105,7 @@ def _infer_from_old_release(node: Node, claim: NodeClaim | None) -> CordonAnnota
 def cordon_reason_of(node: Node, claim: NodeClaim | None) -> CordonReason | None:
     """Return why Joinery wants the node cordoned, or None if it does not.
 
-    The cordon itself may be somebody else's (``has_cordon``), or a user may have lifted it since.
+    The cordon itself may be somebody else's (``is_joinerys_cordon``), or a user may have lifted it since.
     """
     annotation = read_cordon_annotation(node, claim)
     return annotation.reason if annotation is not None else None
@@ -123,7 +123,7 @@ def is_cordoned_by_other(node: Node, claim: NodeClaim | None) -> bool:
     if not node.unschedulable:
         return False
     annotation = read_cordon_annotation(node, claim)
-    return annotation is None or not annotation.has_cordon
+    return annotation is None or not annotation.is_joinerys_cordon
 
 
 def is_excluded_by_drain(node: Node) -> bool:

@@ -67,15 +67,15 @@ def test_cordon_action_is_constructed_in_only_one_module():
     "wish",
     [
         CordonRequest(CordonState.CORDONED),
-        CordonRequest(CordonState.EXCLUDED, by_taint=True),
-        CordonRequest(CordonState.EXCLUDED, by_cordon=False),
+        CordonRequest(CordonState.EXCLUDED, wants_taint=True),
+        CordonRequest(CordonState.EXCLUDED, wants_cordon=False),
     ],
 )
 def test_one_write_cordons_a_node_and_one_write_restores_it(wish, purpose, owner, is_foreign):
     before, wishes = cordoned({}, unschedulable=is_foreign), NOBODY | {purpose: {ID: wish}}
     [closing] = written(before, wishes, owner)
     closed = applied(before, closing)
-    assert closed.unschedulable == (wish.by_cordon or is_foreign)
+    assert closed.unschedulable == (wish.wants_cordon or is_foreign)
     assert written(closed, wishes, owner) == []
     [opening] = written(closed, NOBODY, owner)
     assert applied(closed, opening) == before

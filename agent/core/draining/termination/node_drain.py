@@ -93,12 +93,12 @@ def _cordon_request(node: Node, isolation: _Isolation) -> CordonRequest:
     reason = Reason("ClaimDeleted", f"node {node.name} is being drained")
     match isolation:
         case _Isolation.IN_LOAD_BALANCERS:
-            return CordonRequest(CordonState.CORDONED, reason, by_cordon=True, by_taint=True)
+            return CordonRequest(CordonState.CORDONED, reason, wants_cordon=True, wants_taint=True)
         case _Isolation.FULL:
-            return CordonRequest(CordonState.EXCLUDED, reason, by_cordon=True, by_taint=True)
+            return CordonRequest(CordonState.EXCLUDED, reason, wants_cordon=True, wants_taint=True)
         case _Isolation.LONGHORN_TURN:
             reason = Reason("ClaimDeleted", f"node {node.name} keeps its replicas while other nodes are removed")
-            return CordonRequest(CordonState.EXCLUDED, reason, by_cordon=False, by_taint=True)
+            return CordonRequest(CordonState.EXCLUDED, reason, wants_cordon=False, wants_taint=True)
 
 
 def _is_ready_for_evictions(node: Node, isolation: _Isolation) -> bool:

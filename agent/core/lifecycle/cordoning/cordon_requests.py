@@ -51,18 +51,18 @@ class CordonState(IntEnum):
 class CordonRequest(NamedTuple):
     """One rule's request for one node. With CORDONED and EXCLUDED, two flags say how pods are kept off.
 
-    by_cordon  by_taint  used by
-    True       False     most rules
-    True       True      the drain of a deleted NodeClaim
-    False      True      such a drain, while the node has to be uncordoned for Longhorn
+    wants_cordon  wants_taint  used by
+    True          False        most rules
+    True          True         the drain of a deleted NodeClaim
+    False         True         such a drain, while the node has to be uncordoned for Longhorn
     """
 
     state: CordonState
     reason: Reason = Reason("Opened", "")
     """Reported with the write."""
-    by_cordon: bool = True
+    wants_cordon: bool = True
     """Whether CORDONED and EXCLUDED set ``spec.unschedulable``."""
-    by_taint: bool = False
+    wants_taint: bool = False
     """Whether they set the disruption taint. This has an effect only once the NodeClaim is being deleted."""
     evictions: tuple[ObjectRef, ...] = ()
     """Pods whose eviction is requested once after the write. Their PodDisruptionBudgets are expected to reject it."""
@@ -128,7 +128,8 @@ def _is_purpose_over(node: Node, claim: NodeClaim | None, purpose: CordonReason)
         case CordonReason.BOOKING:
             return claim is None or names.BOOKED_FOR not in claim.meta.annotations
         case CordonReason.REPLACE:
-            # The label passes the node on to the drain. In the other two cases, the command's cordon has been lifted.
+            # `joinery replace` first cordons a node, and later labels it to start the drain, which has its own request.
+            # In the other two cases, the command's cordon has been lifted.
             return (
                 names.REPLACE_LABEL in node.meta.labels or not node.unschedulable or is_cordoned_by_other(node, claim)
             )

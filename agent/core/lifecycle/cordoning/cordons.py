@@ -3,6 +3,15 @@
 A request is first turned into a ``_DesiredState``, which is then compared with the Node. The *cordon annotation*
 (``names.CORDON_REASON``) records the *purpose*, which is the rule that wants the cordon, and whether the cordon is
 Joinery's. A cordon that someone else has set, such as a user or kured, is never lifted.
+
+    requested state   unschedulable       cordon annotation   load balancer label   disruption taint
+    UNCHANGED         (nothing is written)
+    UNCORDONED        no                  none (see below)    removed               removed
+    CORDONED          if wants_cordon     the purpose         removed               DISRUPTING, if wants_taint
+    EXCLUDED          if wants_cordon     the purpose         set                   DISRUPTED, if wants_taint
+
+Taints are only changed once the node's NodeClaim is deleted. An uncordoned node that has the label of `joinery replace`
+keeps an annotation, with the purpose REPLACE.
 """
 
 from collections.abc import Iterator
@@ -45,7 +54,7 @@ class _DesiredState(NamedTuple):
     """The value of the annotation ``names.CORDONED_AT``, if the node should have it."""
     is_excluded: bool = False
     """Whether Joinery should keep the node out of load balancers."""
-    has_disruption_taint: bool = False
+    wants_taint: bool = False
 
 
 def plan_cordon_writes(cluster: ClusterState, requests: CordonRequests) -> Iterator[CordonNode]:
@@ -99,8 +108,9 @@ def build_cordon_write(
 def _uncordoned_state(node: Node, claim: NodeClaim | None) -> _DesiredState:
     annotation = None
     if names.REPLACE_LABEL in node.meta.labels:
-        # Without an annotation, a user's later cordon would count as that of `joinery replace`, and be lifted.
-        annotation = CordonAnnotation(CordonReason.REPLACE, has_cordon=False)
+        # Releases up to 0.12 marked their cordon only with this label, so without an annotation, a cordon on such a
+        # node may be read as Joinery's. The annotation says that it is not, so that a user's later cordon is kept.
+        annotation = CordonAnnotation(CordonReason.REPLACE, is_joinerys_cordon=False)
     return _DesiredState(is_cordoned=is_cordoned_by_other(node, claim), cordon_annotation=annotation)
 
 
@@ -109,13 +119,13 @@ def _cordoned_state(
 ) -> _DesiredState:
     has_foreign_cordon = is_cordoned_by_other(node, claim)
     # A drain that uses the taint needs no timestamp, because the NodeClaim's conditions say when it began.
-    needs_timestamp = purpose in _PURPOSES_WITH_TIMESTAMP and not request.by_taint
+    needs_timestamp = purpose in _PURPOSES_WITH_TIMESTAMP and not request.wants_taint
     return _DesiredState(
-        is_cordoned=request.by_cordon or has_foreign_cordon,
-        cordon_annotation=CordonAnnotation(purpose, has_cordon=request.by_cordon and not has_foreign_cordon),
+        is_cordoned=request.wants_cordon or has_foreign_cordon,
+        cordon_annotation=CordonAnnotation(purpose, is_joinerys_cordon=request.wants_cordon and not has_foreign_cordon),
         cordoned_at=_cordon_timestamp(node, claim, purpose, now) if needs_timestamp else None,
         is_excluded=request.state is CordonState.EXCLUDED,
-        has_disruption_taint=request.by_taint,
+        wants_taint=request.wants_taint,
     )
 
 
@@ -139,11 +149,11 @@ def _write_difference(
     annotations = {key: value for key, value in desired_annotations.items() if node.meta.annotations.get(key) != value}
     taints = _new_taints(node, claim, desired)
 
-    is_cordon_current = node.unschedulable == desired.is_cordoned and _has_annotation(
-        node, claim, desired.cordon_annotation
-    )
-    if is_cordon_current and not annotations and not exclusion.labels and taints is None:
+    has_cordon_state = node.unschedulable == desired.is_cordoned
+    has_annotation = _has_annotation(node, claim, desired.cordon_annotation)
+    if has_cordon_state and has_annotation and not annotations and not exclusion.labels and taints is None:
         return None
+    # Every write includes the cordon annotation, because it may remove the marks from which that was inferred.
     annotations[names.CORDON_REASON] = desired.cordon_annotation.text if desired.cordon_annotation is not None else None
     return CordonNode(
         reason=request.reason,
@@ -158,7 +168,11 @@ def _write_difference(
 
 
 def _has_annotation(node: Node, claim: NodeClaim | None, expected: CordonAnnotation | None) -> bool:
-    """Return whether the node has this cordon annotation or, if ``expected`` is None, none at all."""
+    """Return whether the node has this cordon annotation or, if ``expected`` is None, none at all.
+
+    Unlike the other annotations, it is not compared as text. On a node that an old release has cordoned, it is inferred
+    from other labels and annotations, and such a node needs no write.
+    """
     if expected is None:
         return names.CORDON_REASON not in node.meta.annotations
     return read_cordon_annotation(node, claim) == expected
@@ -192,8 +206,10 @@ def _new_taints(node: Node, claim: NodeClaim | None, desired: _DesiredState) -> 
     node that has to stay in its load balancers gets ``DISRUPTING`` instead. ``node.is_disrupted`` covers both.
     """
     if claim is None or claim.meta.deleted_at is None:
-        return None  # until the NodeClaim is deleted, the taint belongs to a disruption that may still be canceled
-    if not desired.has_disruption_taint:
+        # Before deletion, the taint is set by ``daemon/act/marking_for_removal.py``, for a disruption that may
+        # still be canceled.
+        return None
+    if not desired.wants_taint:
         return node.undisrupted_taints if node.is_disrupted else None
     if desired.is_excluded:
         return None if node.has_taint(DISRUPTED.key) else (*node.undisrupted_taints, DISRUPTED)
