@@ -8,7 +8,7 @@
 The pods are tried again when the back-off ends, after an hour or more, because the cause may have disappeared.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Final, NamedTuple
 
@@ -59,6 +59,7 @@ def rejection_backoffs(cluster: ClusterState, rejections: Sequence[Rejection]) -
 
 def _launched_claims_by_pod(cluster: ClusterState) -> dict[PodKey, ClaimName]:
     """Return, for each pod for which a node was launched and has been initialized, that node's NodeClaim."""
+    # If several NodeClaims have the same node, only the last one counts.
     claims_by_node = {node.name: claim for claim in cluster.snapshot.claims if (node := cluster.node_of(claim))}
     claims_by_pod = {}
     for claim in claims_by_node.values():
@@ -82,48 +83,70 @@ def _next_backoff(cluster: ClusterState, rejection: Rejection, launched_claims: 
     return backoffs.after_failure(cluster, _KIND, previous, reason, pool=pool, pod=pod.key, claim=tried_claim)
 
 
-def _has_tried_new_node(backoff: Backoff) -> bool:
-    return bool(backoff.claim)
-
-
 def _rejection_reason(rejection: Rejection, until: datetime) -> Reason:
     pod, node_name = rejection
-    no_node = "No node" if pod.gang else "Joinery may try one new node for pods like this one. No other node"
+    deadline = f"{until:%Y-%m-%d %H:%M} UTC, unless you run `joinery resume`"
+    if pod.gang:
+        consequence = f"No node is kept or launched for the pod before {deadline}"
+    else:
+        consequence = (
+            "Joinery may try one new node for pods like this one. "
+            f"No other node is kept or launched for the pod before {deadline}"
+        )
     message = (
         f"there is capacity for the pod on node {node_name}, but {pod.scheduler_name or 'kube-scheduler'} does not "
-        f"bind it: {quoted_message(pod)}. {no_node} is kept or launched for the pod before {until:%Y-%m-%d %H:%M} "
-        "UTC, unless you run `joinery resume`"
+        f"bind it: {quoted_message(pod)}. {consequence}"
     )
     return Reason(_KIND.code, message)
 
 
-def pods_to_retry(cluster: ClusterState) -> dict[PodKey, LaunchRetry]:
-    """Choose the rejected pods for which one new node may be launched.
+class _RejectedPod(NamedTuple):
+    pod: Pod
+    backoff: Backoff
 
-    At most one pod is chosen per workload, and none if a new node has already failed to help that workload. Pods of a
-    gang are never chosen, because one node is not enough to start a gang.
-    """
+    @property
+    def has_tried_new_node(self) -> bool:
+        return bool(self.backoff.claim)
+
+
+def pods_to_retry(cluster: ClusterState) -> dict[PodKey, LaunchRetry]:
+    """Choose the rejected pods for which one new node may be launched."""
     backoff_by_subject = backoffs.of_kind(backoffs.stored_in(cluster.snapshot), _KIND)
     if not backoff_by_subject:
         return {}
-    rejected_pods = [pod for pod in cluster.unbound_pods if pod_subject(pod) in backoff_by_subject]
-
-    def backoff_of(pod: Pod) -> Backoff:
-        return backoff_by_subject[pod_subject(pod)]
-
-    retried_workloads = {workload_id_of(pod) for pod in rejected_pods if _has_tried_new_node(backoff_of(pod))}
+    rejected_pods = [
+        _RejectedPod(pod, backoff)
+        for pod in cluster.unbound_pods
+        if (backoff := backoff_by_subject.get(pod_subject(pod))) is not None
+    ]
     schedulable_since_by_node = schedulable_nodes(cluster)
-    hostnames = {str(node.name): node.meta.labels.get(names.HOSTNAME, node.name) for node in cluster.snapshot.nodes}
+    hosts_with_times = [
+        (node.meta.labels.get(names.HOSTNAME, node.name), schedulable_since_by_node[node.name])
+        for node in cluster.snapshot.nodes
+        if node.name in schedulable_since_by_node
+    ]
+    return {
+        pod.key: LaunchRetry(_exclude_tried_hosts(hosts_with_times, rejected_at=backoff.failed_at))
+        for pod, backoff in _one_pod_per_workload(rejected_pods, cluster.snapshot.now)
+    }
 
-    retries: dict[PodKey, LaunchRetry] = {}
-    # The oldest rejection comes first, so that a pod that is rejected later gets no second node for the same workload.
-    for pod in sorted(rejected_pods, key=lambda pod: (backoff_of(pod).failed_at, pod.key)):
-        backoff = backoff_of(pod)
-        is_backoff_over = backoff.until <= cluster.snapshot.now
-        if workload_id_of(pod) in retried_workloads or pod.gang or not is_pending(pod) or is_backoff_over:
-            continue
-        retried_workloads.add(workload_id_of(pod))
-        tried_nodes = [name for name, since in schedulable_since_by_node.items() if since <= backoff.failed_at]
-        tried_hosts = sorted(hostnames[name] for name in tried_nodes)
-        retries[pod.key] = LaunchRetry(Requirement(names.HOSTNAME, "NotIn", tuple(tried_hosts)))
-    return retries
+
+def _one_pod_per_workload(rejected_pods: Sequence[_RejectedPod], now: datetime) -> Iterable[_RejectedPod]:
+    """Return a pod that still waits from each workload, except where a new node has already failed to help."""
+    failed_workloads = {workload_id_of(rejected.pod) for rejected in rejected_pods if rejected.has_tried_new_node}
+    chosen_by_workload: dict[str, _RejectedPod] = {}
+    # The oldest rejection wins, so that a pod that is rejected later gets no second node for the same workload.
+    for rejected in sorted(rejected_pods, key=lambda rejected: (rejected.backoff.failed_at, rejected.pod.key)):
+        pod, backoff = rejected
+        if pod.gang:
+            continue  # its pods are scheduled all or none, and one node is not enough for that
+        is_waiting = is_pending(pod) and now < backoff.until
+        if is_waiting and workload_id_of(pod) not in failed_workloads:
+            chosen_by_workload.setdefault(workload_id_of(pod), rejected)
+    return chosen_by_workload.values()
+
+
+def _exclude_tried_hosts(schedulable_since: Iterable[tuple[str, datetime]], rejected_at: datetime) -> Requirement:
+    """Exclude the hosts that were schedulable at the rejection, because kube-scheduler has passed over all of them."""
+    tried_hosts = sorted(hostname for hostname, since in schedulable_since if since <= rejected_at)
+    return Requirement(names.HOSTNAME, "NotIn", tuple(tried_hosts))
