@@ -87,7 +87,7 @@ def unmovable_pods(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[Unmovabl
 def _why_unmovable(cluster: ClusterState, pod: Pod) -> str:
     """Return why the pod can never be evicted or would not run again afterwards, or "" if it can move."""
     if not is_active(pod) or not must_stop_before_termination(pod, cluster.snapshot.now):
-        return ""
+        return ""  # the drain does not wait for it, for example because it has finished or is stuck terminating
     if pod.never_pulled_image and pod.owner_kind:
         return (
             f"has imagePullPolicy: Never, so another node may lack its image {pod.never_pulled_image}; push the image "

@@ -39,7 +39,10 @@ class _EarlyEnd(NamedTuple):
     claim: NodeClaim
     pool: NodePool
     failed_at: datetime
-    """When the NodeClaim was deleted. Until then, when it was interrupted, because its replacement is launched then."""
+    """At first the time of the interruption, because the replacement is launched then.
+
+    In later cycles, once the NodeClaim is deleted, it is the time of the deletion.
+    """
 
 
 def updated_backoffs(cluster: ClusterState) -> Backoffs:

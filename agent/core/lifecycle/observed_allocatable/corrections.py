@@ -86,7 +86,7 @@ def _amounts_from_only_node(
     cluster: ClusterState, group: NodesOfType, highest: dict[ClaimUid, Resources], *, had_correction: bool
 ) -> Resources:
     """Return the amounts to believe if only one node has reported. It is compared with its own ``highest`` report."""
-    [(uid, node)] = group.nodes.items()
+    [(uid, node)] = group.nodes.items()  # with two present nodes, ``lowest_reports`` would have two entries
     current = reports.capped_at_estimate(node.allocatable, group.estimate)
     highest_ever = reports.capped_at_estimate(highest[uid], group.estimate)
     amounts = _lowest_without_outlier([current, highest_ever], group.estimate)

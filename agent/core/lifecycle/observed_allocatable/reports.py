@@ -91,8 +91,8 @@ def lowest_reports(earlier: Reports, group: NodesOfType, now: datetime) -> Repor
     latest_first = sorted(reports, key=lambda uid: reports[uid].seen_at, reverse=True)
     kept_uids: set[ClaimUid] = set()
     for resource in OBSERVED_RESOURCES:
-        amount_by_uid = {uid: reports[uid].allocatable.amount(resource) for uid in latest_first}
-        kept_uids.update(heapq.nsmallest(2, amount_by_uid, key=amount_by_uid.__getitem__))
+        ranked = ((reports[uid].allocatable.amount(resource), age, uid) for age, uid in enumerate(latest_first))
+        kept_uids.update(uid for _amount, _age, uid in heapq.nsmallest(2, ranked))
     return {uid: reports[uid] for uid in sorted(kept_uids)}
 
 

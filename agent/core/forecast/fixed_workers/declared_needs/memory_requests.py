@@ -84,7 +84,8 @@ def find_higher_requests(
 
 def _higher_request(workload: Workload, container: FirstContainer, replicas: list[Pod]) -> HigherRequest | None:
     """Return the request that covers the replicas' usage as far as the limit allows, or None if it is not higher."""
-    # Every replica's value covers the workload's peak usage. The minimum ignores a single replica that leaks memory.
+    # A replica's excess comes from the higher of its workload's peak and its own (see ``with_used_memory``). So the
+    # lowest one still covers the workload's peak, and ignores a single replica that leaks memory.
     leanest_pod = min(replicas, key=lambda pod: pod.unrequested_memory_bytes)
     container_bytes = container.request + leanest_pod.unrequested_memory_bytes
     if container.limit:

@@ -32,7 +32,7 @@ def find_needed_reserves(
         if node.name not in node_names:
             continue
         pods = cluster.pods_by_node.get(node.name, ())
-        # A new node is sized for the requests of its DaemonSets anyway.
+        # The measured overhead includes the DaemonSets' usage, and a new node is sized for their requests anyway.
         daemon_request_bytes = sum(pod.requests.memory_bytes for pod in pods if pod.is_daemonset_pod)
         overhead_bytes = measured.overhead_of(cluster, node.name) - daemon_request_bytes
         for pool in cluster.snapshot.pools:

@@ -77,6 +77,7 @@ def _has_required_spread(pod: Pod, topology_key: str) -> bool:
 
 def with_spreads(edit: EditedCluster, missing_spreads: Collection[MissingSpread]) -> EditedCluster:
     """Add these constraints to their workloads, and the zone labels that they need to the nodes."""
+    # ``workloads_on_several_nodes`` gives each ReplicaSet or StatefulSet one topology key, either zone or host.
     for workload, spread, other_spreads in missing_spreads:
         edit = with_workload_change(edit, workload, _spread_command(workload, spread), spread=(*other_spreads, spread))
     needs_zone_labels = any(missing.spread.topology_key == names.ZONE for missing in missing_spreads)
