@@ -34,7 +34,7 @@ _DELETION_RECORD_LAG: Final = timedelta(seconds=10)
 
 
 class ClusterChanges:
-    """The only writer of a ``ReplayedCluster``. It keeps these invariants:
+    """The only writer of a ``ReplayedCluster``. It keeps two invariants.
 
     * Until it ends, a pod is either in ``pending_pods``, or in both ``_node_by_pod`` and that node's ``pods``.
     * A node is in ``nodes`` and accepts pods from its launch, even before it has joined. Once it is disrupted, it is in
