@@ -9,13 +9,14 @@ Pods are handled in *groups* of identical pods. A ``group_index`` is an index in
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Final
 
 from msgspec.structs import replace
 
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.provisioning.pod_assignment.domain_choice import place_group
-from agent.core.provisioning.pod_assignment.placer import NodeChange, PodPlacer
+from agent.core.provisioning.pod_assignment.placer import Drain, PodPlacer
 from agent.core.provisioning.topology_domains.finder import DomainFinder
 from agent.core.scheduling.existing_nodes.node import ExistingNode
 from agent.model.names import PodKey
@@ -23,12 +24,6 @@ from agent.model.names import PodKey
 _NO_NEW_NODES: Final = DomainFinder(offering_indexes=(), launchable_masks=())
 
 type _PodsByGroup = dict[int, list[PodKey]]
-
-
-class _Drain(NamedTuple):
-    succeeded: bool
-    moves: list[NodeChange]
-    """The pods that found another node. They are back on their own unless the drain succeeded."""
 
 
 def simulate_drains(
@@ -51,14 +46,14 @@ def simulate_drains(
 
     drained = []
     for candidate, node in sources.items():
-        drain = _try_drain(placer, node, pods_by_node[node.name])
+        drain = placer.try_drain(node, pods_by_node[node.name], partial(_place_on_existing_nodes, placer))
         _record_arrivals(pods_by_node, drain)
         if drain.succeeded:
             drained.append(candidate)
     return drained
 
 
-def _record_arrivals(pods_by_node: defaultdict[str, _PodsByGroup], drain: _Drain) -> None:
+def _record_arrivals(pods_by_node: defaultdict[str, _PodsByGroup], drain: Drain) -> None:
     """Add the moved pods to their targets, so that they move again if a target is drained later.
 
     A drain places a node's groups in the order of their first arrival, even an undone one. Any order is valid, but
@@ -74,10 +69,10 @@ def _fullest_first(node: ExistingNode) -> tuple[int, int, str]:
 
 
 def _place_on_current_nodes(placer: PodPlacer, sources: Mapping[Candidate, ExistingNode]) -> None:
-    placer.place_unchecked({pod.key: node for candidate, node in sources.items() for pod in candidate.pods})
+    placer.record_known_placements({pod.key: node for candidate, node in sources.items() for pod in candidate.pods})
     # The pods that are still waiting belong to candidates outside the simulation, and do not move.
     for group_index in placer.waiting:
-        placer.drop_waiting(group_index)
+        placer.waiting[group_index] = []
 
 
 def _placed_pods_by_node(placer: PodPlacer) -> defaultdict[str, _PodsByGroup]:
@@ -88,23 +83,9 @@ def _placed_pods_by_node(placer: PodPlacer) -> defaultdict[str, _PodsByGroup]:
     return pods_by_node
 
 
-def _try_drain(placer: PodPlacer, node: ExistingNode, pods_by_group: _PodsByGroup) -> _Drain:
-    """Move all the pods to other nodes, or none of them. After a success, the node takes no more pods."""
-    # The pods leave first, so that their own affinities and spread constraints do not count them on this node.
-    removals = placer.empty_node(node, pods_by_group)
-    with placer.recording() as moves:
-        succeeded = all(_place_all(placer, group_index, keys) for group_index, keys in pods_by_group.items())
-    if not succeeded:
-        placer.undo([*removals, *moves])
-    return _Drain(succeeded, moves)
-
-
-def _place_all(placer: PodPlacer, group_index: int, keys: Sequence[PodKey]) -> bool:
-    """Place these pods of one group on existing nodes, and return whether all of them fit."""
-    placer.set_waiting(group_index, keys)
+def _place_on_existing_nodes(placer: PodPlacer, group_index: int) -> None:
+    """Place as many of the group's waiting pods as fit."""
     # Level 0 has all of the pods' scheduling preferences, and each further level has fewer.
     for level in range(len(placer.groups[group_index].levels)):
         if placer.waiting[group_index]:
             place_group(placer, group_index, level, _NO_NEW_NODES, assignments=[])
-    unplaced = placer.drop_waiting(group_index)
-    return not unplaced

@@ -5,7 +5,7 @@
 * An *offering* is an instance type in one zone with one capacity type. A *mask* is a set of them, as bits of an int.
 * A *weight rank* numbers the distinct NodePool weights. 0 is the highest weight.
 * A *domain* has one value, such as a zone, for each topology key that matters to a pod.
-* An *assignment* (``PodsForNewNodes``) is a set of identical pods that are to get new nodes in one domain.
+* An *assignment* is a set of identical pods that are to get new nodes in one domain.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -16,7 +16,7 @@ import msgspec
 from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
 from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
 from agent.core.provisioning.limits import AllowedLaunch, LimitTracker
-from agent.core.provisioning.pod_assignment.placer import PodPlacer, PodsForNewNodes
+from agent.core.provisioning.pod_assignment.placer import Assignment, PodPlacer
 from agent.core.provisioning.topology_domains.finder import DomainFinder
 from agent.core.scheduling.hostname_constraints import HostRule
 from agent.core.scheduling.input_and_result import SchedulingInput
@@ -28,7 +28,7 @@ from agent.model.names import PodKey
 class AssignedPods(NamedTuple):
     """Some of the pods of one assignment."""
 
-    assignment: PodsForNewNodes
+    assignment: Assignment
     keys: list[PodKey]
 
 

@@ -16,7 +16,7 @@ from itertools import islice
 
 import msgspec
 
-from agent.core.provisioning.pod_assignment.placer import Attempt, PodPlacer, PodsForNewNodes
+from agent.core.provisioning.pod_assignment.placer import Assignment, Attempt, PodPlacer
 from agent.core.provisioning.topology_domains.finder import DomainFinder, DomainOfferings
 from agent.core.provisioning.topology_domains.spread_filters import FutureNodes
 from agent.core.scheduling.equivalent_pods import PodGroup
@@ -36,7 +36,7 @@ class CandidateDomain(msgspec.Struct):
     """The nodes that may have capacity, as a stack: the last one is used next, and is popped when it is full."""
     offerings: DomainOfferings | None = None
     """None if the group can get no new node here."""
-    assignment: PodsForNewNodes | None = None
+    assignment: Assignment | None = None
     """The group's pods that are assigned to new nodes here so far."""
     affinity_capacity: int = 0
     """How many of the pods that must be together could go here. It is 0 for groups without such an affinity."""
@@ -65,12 +65,12 @@ class GroupTurn(msgspec.Struct):
     """The spreads and (anti-)affinities across domains at this level. ``host_rule`` has those within a node."""
     host_rule: HostRule
     domain_finder: DomainFinder
-    assignments: list[PodsForNewNodes]
+    assignments: list[Assignment]
     """The assignments of all groups so far. This turn appends its own."""
 
     @classmethod
     def of(
-        cls, placer: PodPlacer, group_index: int, level: int, finder: DomainFinder, assignments: list[PodsForNewNodes]
+        cls, placer: PodPlacer, group_index: int, level: int, finder: DomainFinder, assignments: list[Assignment]
     ) -> GroupTurn:
         """Return the turn of this group at this level."""
         group = placer.groups[group_index]
@@ -97,13 +97,13 @@ class GroupTurn(msgspec.Struct):
         # The affinity is checked above, and an empty node could never meet it. Only the rest of the rule is left.
         return bool(EMPTY_HOST.count_fitting(without_affinity(host_rule, host_rule.affinity_selectors), 1))
 
-    def get_or_add_assignment(self, domain: CandidateDomain) -> PodsForNewNodes:
+    def get_or_add_assignment(self, domain: CandidateDomain) -> Assignment:
         """Return the group's assignment for the domain. On first use, create it and append it to ``assignments``."""
         if domain.assignment is None:
             offerings = domain.offerings
             assert offerings is not None
             counters = self._counters_of_new_node(domain.values, offerings)
-            domain.assignment = PodsForNewNodes(
+            domain.assignment = Assignment(
                 self.group_index, self.level, offerings, domain.values, self.host_rule, counters
             )
             self.assignments.append(domain.assignment)

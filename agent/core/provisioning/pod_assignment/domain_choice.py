@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from functools import partial
 
 from agent.core.provisioning.pod_assignment.candidate_domains import CandidateDomain, GroupTurn, candidate_domains
-from agent.core.provisioning.pod_assignment.placer import PodPlacer, PodsForNewNodes
+from agent.core.provisioning.pod_assignment.placer import Assignment, PodPlacer
 from agent.core.provisioning.pod_assignment.self_affinity import place_on_one_node, with_affinity_capacities
 from agent.core.provisioning.topology_domains.finder import DomainFinder
 from agent.core.scheduling.hostname_constraints import without_affinity
 
 
 def place_group(
-    placer: PodPlacer, group_index: int, level: int, domains: DomainFinder, assignments: list[PodsForNewNodes]
+    placer: PodPlacer, group_index: int, level: int, domains: DomainFinder, assignments: list[Assignment]
 ) -> None:
     """Place the group's waiting pods, until none is left or the rules of this preference level allow no more.
 

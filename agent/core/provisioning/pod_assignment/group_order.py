@@ -8,7 +8,7 @@ from collections import defaultdict
 from enum import IntEnum
 
 from agent.core.provisioning.pod_assignment.domain_choice import place_group
-from agent.core.provisioning.pod_assignment.placer import PodPlacer, PodsForNewNodes
+from agent.core.provisioning.pod_assignment.placer import Assignment, PodPlacer
 from agent.core.provisioning.topology_domains.finder import DomainFinder
 
 
@@ -26,12 +26,12 @@ class _Phase(IntEnum):
     UNCONSTRAINED = 4
 
 
-def assign_waiting_pods(placer: PodPlacer, domains: DomainFinder) -> list[PodsForNewNodes]:
+def assign_waiting_pods(placer: PodPlacer, domains: DomainFinder) -> list[Assignment]:
     """Assign the waiting pods to existing nodes, or to domains in which nodes can be launched.
 
     Returns the assignments to new nodes. Pods that can go nowhere stay in ``placer.waiting``.
     """
-    assignments: list[PodsForNewNodes] = []
+    assignments: list[Assignment] = []
     # Pods that were just placed may meet the affinity of an earlier group, so all are tried again.
     made_progress = True
     while made_progress:

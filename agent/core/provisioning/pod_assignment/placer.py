@@ -7,8 +7,7 @@
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -24,10 +23,11 @@ from agent.model.names import PodKey
 from agent.model.resources import Resources
 
 _NO_FREE_CAPACITY: Final = Resources(-1, -1, -1, -1)
+"""Negative, so that not even a request of zero fits."""
 
 
-class PodsForNewNodes(msgspec.Struct):
-    """An *assignment*: pods of one group that are to get new nodes in one domain."""
+class Assignment(msgspec.Struct):
+    """Pods of one group that are to get new nodes in one domain."""
 
     group_index: int
     level: int
@@ -55,6 +55,14 @@ class NodeChange(NamedTuple):
     previous_host: HostState
 
 
+class Drain(NamedTuple):
+    """The outcome of ``PodPlacer.try_drain``."""
+
+    succeeded: bool
+    moves: list[NodeChange]
+    """The pods that found another node. They are back on their own unless the drain succeeded."""
+
+
 class Attempt(NamedTuple):
     """An attempt to get new nodes for a group in one domain, from the NodePools of one weight."""
 
@@ -67,7 +75,8 @@ class Attempt(NamedTuple):
 class PodPlacer(msgspec.Struct):
     """Moves pods between ``waiting``, ``placed`` and the assignments, and keeps the topology counters up to date.
 
-    It does not check whether a pod may go where the caller puts it.
+    Each pod is in one of the three, and ``placement_order`` has those that are not waiting. Only ``try_drain`` departs
+    from that. No method checks whether a pod may go where the caller puts it.
     """
 
     groups: Sequence[PodGroup]
@@ -83,18 +92,18 @@ class PodPlacer(msgspec.Struct):
     failed_attempts: set[Attempt] = set()
     new_node_tally: defaultdict[NodeDomains, int] = msgspec.field(default_factory=lambda: defaultdict(int))
     """How many pods were ever assigned to new nodes in each domain, even if unassigned since. It only breaks ties."""
-    _journal: list[NodeChange] | None = None
-    """The list of the current ``recording``, if any."""
+    _drain_moves: list[NodeChange] | None = None
+    """During ``try_drain``, the placements that it may have to undo."""
     _rules_cache: dict[tuple[PodRules, int], TopologyRules] = {}
     _suitable_nodes_cache: dict[tuple[object, ...], dict[NodeDomains, NodeList]] = {}
 
     def topology_rules(self, group_index: int, level: int) -> TopologyRules:
         """Return the topology rules for the group's pods at this preference level."""
         pod_rules = self.groups[group_index].rules
-        key = (pod_rules, level)
-        if key not in self._rules_cache:
-            self._rules_cache[key] = TopologyRules.of(pod_rules, level, self.topology)
-        return self._rules_cache[key]
+        cache_key = (pod_rules, level)
+        if cache_key not in self._rules_cache:
+            self._rules_cache[cache_key] = TopologyRules.of(pod_rules, level, self.topology)
+        return self._rules_cache[cache_key]
 
     def last_level(self, group_index: int) -> int:
         """Return the level at which only the group's required constraints apply."""
@@ -108,14 +117,16 @@ class PodPlacer(msgspec.Struct):
         A launching node is left out if its value for one of the topology keys is not known yet.
         """
         constraints = rules.levels[level]
-        key = (ExistingNode.acceptance_key(rules, constraints), topology_keys)
-        if key not in self._suitable_nodes_cache:
+        cache_key = (ExistingNode.acceptance_key(rules, constraints), topology_keys)
+        if cache_key not in self._suitable_nodes_cache:
             nodes_by_domain: defaultdict[NodeDomains, list[ExistingNode]] = defaultdict(list)
             for node in self.nodes:
                 if node.accepts(rules, constraints) and all(map(node.is_domain_settled, topology_keys)):
                     nodes_by_domain[tuple(map(node.domain, topology_keys))].append(node)
-            self._suitable_nodes_cache[key] = {values: NodeList(nodes) for values, nodes in nodes_by_domain.items()}
-        return self._suitable_nodes_cache[key]
+            self._suitable_nodes_cache[cache_key] = {
+                values: NodeList(nodes) for values, nodes in nodes_by_domain.items()
+            }
+        return self._suitable_nodes_cache[cache_key]
 
     # Existing nodes
 
@@ -124,13 +135,13 @@ class PodPlacer(msgspec.Struct):
         self._put_on_node(group_index, level, node, self._take_waiting(group_index, pod_count))
 
     def place_pod(self, group_index: int, node: ExistingNode, key: PodKey) -> None:
-        """Place one particular waiting pod of the group on the node."""
+        """Place one particular waiting pod on the node. It ignores its preferences, so it imposes none on the node."""
         self.waiting[group_index].remove(key)
         self.placement_order[key] = None
         self._put_on_node(group_index, self.last_level(group_index), node, [key])
 
-    def place_unchecked(self, node_by_pod: Mapping[PodKey, ExistingNode]) -> None:
-        """Place waiting pods on the given nodes without any checks, because they already run or are planned there."""
+    def record_known_placements(self, node_by_pod: Mapping[PodKey, ExistingNode]) -> None:
+        """Like ``place_pod``, for many waiting pods that already run or are planned on these nodes."""
         self.placement_order.update(dict.fromkeys(node_by_pod))
         for group_index, keys in self.waiting.items():
             keys_by_node: defaultdict[str, list[PodKey]] = defaultdict(list)
@@ -143,7 +154,48 @@ class PodPlacer(msgspec.Struct):
             if keys_by_node:
                 self.waiting[group_index] = [key for key in keys if key not in node_by_pod]
 
-    def empty_node(self, node: ExistingNode, pods_by_group: Mapping[int, Sequence[PodKey]]) -> list[NodeChange]:
+    def _put_on_node(self, group_index: int, level: int, node: ExistingNode, keys: Sequence[PodKey]) -> None:
+        group = self.groups[group_index]
+        counters = self._counters(group_index, level, node)
+        if self._drain_moves is not None:
+            self._drain_moves.append(
+                NodeChange(node, group_index, keys, len(keys), counters, node.free, node.host_state)
+            )
+        node.add_pods(group, group.host_rules[level], len(keys))
+        add_to_counts(counters, len(keys))
+        self.placed.update(dict.fromkeys(keys, node))
+
+    def _counters(self, group_index: int, level: int, node: ExistingNode) -> tuple[TableEntry, ...]:
+        rules = self.topology_rules(group_index, level)
+        return rules.entries(tuple(map(node.domain, rules.keys)), lambda spread: spread.includes_node(node))
+
+    # Draining
+
+    def try_drain(
+        self, node: ExistingNode, pods_by_group: Mapping[int, Sequence[PodKey]], place_waiting: Callable[[int], None]
+    ) -> Drain:
+        """Move all of the node's pods to other existing nodes, or none. After a success, the node takes no more pods.
+
+        No pod may be waiting before, and none is afterward. One group at a time waits again, and ``place_waiting`` is
+        called with its index. ``placed`` shows a pod's old node until it has a new one. ``placement_order`` is kept.
+        """
+        # The pods leave first, so that their own affinities and spread constraints do not count them on this node.
+        removals = self._empty_node(node, pods_by_group)
+        moves: list[NodeChange] = []
+        self._drain_moves = moves
+        succeeded = True
+        for group_index, keys in pods_by_group.items():
+            self.waiting[group_index] = list(keys)
+            place_waiting(group_index)
+            if self.waiting[group_index]:
+                self.waiting[group_index] = []
+                self._undo([*removals, *moves])
+                succeeded = False
+                break
+        self._drain_moves = None
+        return Drain(succeeded, moves)
+
+    def _empty_node(self, node: ExistingNode, pods_by_group: Mapping[int, Sequence[PodKey]]) -> list[NodeChange]:
         """Take these placed pods off the node, and let it take no others."""
         changes = []
         for group_index, keys in pods_by_group.items():
@@ -155,26 +207,8 @@ class PodPlacer(msgspec.Struct):
         node.host_state = EMPTY_HOST
         return changes
 
-    @contextmanager
-    def recording(self) -> Iterator[list[NodeChange]]:
-        """Yield a list that collects the block's placements on existing nodes, for ``undo``."""
-        self._journal = []
-        try:
-            yield self._journal
-        finally:
-            self._journal = None
-
-    def set_waiting(self, group_index: int, keys: Sequence[PodKey]) -> None:
-        """Make these pods, which ``empty_node`` has taken off their node, the group's waiting pods."""
-        self.waiting[group_index] = list(keys)
-
-    def drop_waiting(self, group_index: int) -> list[PodKey]:
-        """Give up on the group's waiting pods, and return them."""
-        keys, self.waiting[group_index] = self.waiting[group_index], []
-        return keys
-
-    def undo(self, changes: Sequence[NodeChange]) -> None:
-        """Undo an ``empty_node`` and the later placements of its pods, given in the order in which they were made."""
+    def _undo(self, changes: Sequence[NodeChange]) -> None:
+        """Restore the counters, the nodes and ``placed``. ``changes`` is in the order in which they were made."""
         for change in reversed(changes):
             add_to_counts(change.counters, -change.added_count)
             change.node.free = change.previous_free
@@ -187,28 +221,15 @@ class PodPlacer(msgspec.Struct):
             for node_list in node_list_by_domain.values():
                 node_list.record_freed_capacity(changed_nodes.values())
 
-    def _put_on_node(self, group_index: int, level: int, node: ExistingNode, keys: Sequence[PodKey]) -> None:
-        group = self.groups[group_index]
-        counters = self._counters(group_index, level, node)
-        if self._journal is not None:
-            self._journal.append(NodeChange(node, group_index, keys, len(keys), counters, node.free, node.host_state))
-        node.add_pods(group, group.host_rules[level], len(keys))
-        add_to_counts(counters, len(keys))
-        self.placed.update(dict.fromkeys(keys, node))
-
-    def _counters(self, group_index: int, level: int, node: ExistingNode) -> tuple[TableEntry, ...]:
-        rules = self.topology_rules(group_index, level)
-        return rules.entries(tuple(map(node.domain, rules.keys)), lambda spread: spread.includes_node(node))
-
     # New nodes
 
-    def assign_next(self, assignment: PodsForNewNodes, pod_count: int) -> None:
+    def assign_next(self, assignment: Assignment, pod_count: int) -> None:
         """Move the group's first waiting pods into the assignment, and count them in its domain."""
         assignment.keys += self._take_waiting(assignment.group_index, pod_count)
         add_to_counts(assignment.counters, pod_count)
         self.new_node_tally[assignment.domain_values] += pod_count
 
-    def unassign(self, assignment: PodsForNewNodes, keys: Collection[PodKey]) -> None:
+    def unassign(self, assignment: Assignment, keys: Collection[PodKey]) -> None:
         """Move these pods from the assignment back to ``waiting``, because no node was planned for them."""
         removed = frozenset(keys)
         assignment.keys = [key for key in assignment.keys if key not in removed]
@@ -217,7 +238,7 @@ class PodPlacer(msgspec.Struct):
             del self.placement_order[key]
         add_to_counts(assignment.counters, -len(keys))
 
-    def record_failed_attempt(self, assignment: PodsForNewNodes) -> None:
+    def record_failed_attempt(self, assignment: Assignment) -> None:
         """Keep the group from getting this assignment again, because packing found no node for its pods."""
         weight_rank = assignment.domain_offerings.weight_rank
         self.failed_attempts.add(

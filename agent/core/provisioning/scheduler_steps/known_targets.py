@@ -20,7 +20,7 @@ def place_on_known_targets(
     placer: PodPlacer, pods: Sequence[Pod], nodes: Sequence[ExistingNode], decided: SchedulingResult
 ) -> None:
     """Place those of the placer's ``pods`` that have a target node. ``decided`` is the result of the earlier runs."""
-    placer.place_unchecked(_earlier_placements(decided, placer.groups, nodes))
+    placer.record_known_placements(_earlier_placements(decided, placer.groups, nodes))
 
     nominations = {pod.key: pod.nominated_node for pod in pods if pod.nominated_node is not None}
     _place_on_promised_nodes(placer, nominations)

@@ -2,7 +2,7 @@
 
 Bin packing knows only *demands*: numbers of identical *units*, each of which is one pod, or ``pods_per_unit`` pods that
 must share a node. It says that a node takes, for example, three units of demand 0. This module chooses which pods those
-are. They come from *assignments* (``PodsForNewNodes``): identical pods that are to get new nodes in one domain.
+are. They come from *assignments*: identical pods that are to get new nodes in one domain.
 """
 
 from collections import Counter, deque
@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from enum import Enum, auto
 
 from agent.core.provisioning.limit_admission import admit_nodes
-from agent.core.provisioning.pod_assignment.placer import PodsForNewNodes
+from agent.core.provisioning.pod_assignment.placer import Assignment
 from agent.core.provisioning.scheduler_steps.packing import Packing
 from agent.core.provisioning.scheduling_run import AssignedPods, NodeToLaunch, SchedulingRun
 
@@ -26,7 +26,7 @@ class PoolsOutlook(Enum):
 class _PodQueue:
     """The pods of one demand that have no node yet."""
 
-    def __init__(self, assignments: Iterable[PodsForNewNodes]) -> None:
+    def __init__(self, assignments: Iterable[Assignment]) -> None:
         self._entries = deque((assignment, deque(assignment.keys)) for assignment in assignments if assignment.keys)
 
     def take(self, pod_count: int) -> list[AssignedPods]:

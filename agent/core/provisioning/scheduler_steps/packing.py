@@ -2,7 +2,7 @@
 
 Terms:
 
-* An *assignment* (``PodsForNewNodes``) is a set of identical pods that are to get new nodes in one domain, such as a
+* An *assignment* is a set of identical pods that are to get new nodes in one domain, such as a
   zone, from the NodePools of one weight.
 * A *weight rank* numbers the distinct NodePool weights. 0 is the highest weight.
 * A *demand* (``PodDemand``) is a number of *units* that are identical for bin packing. A unit is one pod, or
@@ -19,7 +19,7 @@ from agent.core.provisioning.bin_packing.cheapest_nodes import solve_exactly, so
 from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, ResourceVector
 from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
 from agent.core.provisioning.bin_packing.problem import NewNode, PackingProblem, PodDemand
-from agent.core.provisioning.pod_assignment.placer import PodsForNewNodes
+from agent.core.provisioning.pod_assignment.placer import Assignment
 from agent.core.provisioning.scheduling_run import SchedulingRun
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.hostname_constraints import HostRule
@@ -32,7 +32,7 @@ class Packing(msgspec.Struct, frozen=True):
 
     weight_rank: int
     problem: PackingProblem
-    assignments_by_demand: list[list[PodsForNewNodes]]
+    assignments_by_demand: list[list[Assignment]]
     """For each of ``problem.demands``, the assignments whose pods it stands for."""
     nodes: list[NewNode]
 
@@ -55,7 +55,7 @@ class _DemandKey(NamedTuple):
     pods_per_unit: int
 
 
-def pack(run: SchedulingRun, assignments: Iterable[PodsForNewNodes]) -> list[Packing]:
+def pack(run: SchedulingRun, assignments: Iterable[Assignment]) -> list[Packing]:
     """Pack the pods onto the cheapest new nodes, highest weight first. This changes nothing in ``run``."""
     groups = run.placer.groups
     settings = run.inputs.settings
@@ -78,10 +78,10 @@ def pack(run: SchedulingRun, assignments: Iterable[PodsForNewNodes]) -> list[Pac
 
 
 def _group_by_problem(
-    groups: Sequence[PodGroup], assignments: Iterable[PodsForNewNodes]
-) -> dict[_ProblemKey, list[PodsForNewNodes]]:
+    groups: Sequence[PodGroup], assignments: Iterable[Assignment]
+) -> dict[_ProblemKey, list[Assignment]]:
     """Group the assignments that are packed together. Those without pods are left out."""
-    assignments_by_key: dict[_ProblemKey, list[PodsForNewNodes]] = {}
+    assignments_by_key: dict[_ProblemKey, list[Assignment]] = {}
     for assignment in assignments:
         if assignment.keys:
             provisioning_request = booked_request_of(groups[assignment.group_index].rules.tolerations)
@@ -91,14 +91,14 @@ def _group_by_problem(
 
 
 def _group_by_demand(
-    offerings: OfferingIndex, groups: Sequence[PodGroup], assignments: Iterable[PodsForNewNodes]
-) -> dict[_DemandKey, list[PodsForNewNodes]]:
+    offerings: OfferingIndex, groups: Sequence[PodGroup], assignments: Iterable[Assignment]
+) -> dict[_DemandKey, list[Assignment]]:
     """Group the assignments whose pods are identical for bin packing, in the order of ``groups``: largest first."""
 
-    def sort_key(assignment: PodsForNewNodes) -> tuple[int, int, list[str]]:
+    def sort_key(assignment: Assignment) -> tuple[int, int, list[str]]:
         return assignment.group_index, assignment.level, [value or "" for value in assignment.domain_values]
 
-    assignments_by_key: dict[_DemandKey, list[PodsForNewNodes]] = {}
+    assignments_by_key: dict[_DemandKey, list[Assignment]] = {}
     for assignment in sorted(assignments, key=sort_key):
         requests = offerings.to_vector(groups[assignment.group_index].requests * assignment.pods_per_unit)
         domain = assignment.domain_offerings
@@ -107,7 +107,7 @@ def _group_by_demand(
     return assignments_by_key
 
 
-def _build_demand(offerings: OfferingIndex, key: _DemandKey, assignments: Iterable[PodsForNewNodes]) -> PodDemand:
+def _build_demand(offerings: OfferingIndex, key: _DemandKey, assignments: Iterable[Assignment]) -> PodDemand:
     units = sum(len(assignment.keys) for assignment in assignments) // key.pods_per_unit
     open_requirements = offerings.requirements_on_open_labels(key.requirements)
     return PodDemand(key.requests, units, key.mask, open_requirements, key.host_rule, key.pods_per_unit)

@@ -4,7 +4,7 @@ If these limits do not allow nodes for all pods, the pods are put in a queue, by
 search then finds how many from the front of the queue can be served. Other limits, such as launchesPerMinute, are left
 to ``node_planning``, which rejects whole nodes.
 
-An *assignment* (``PodsForNewNodes``) is a set of identical pods that are to get new nodes in one topology domain.
+An *assignment* is a set of identical pods that are to get new nodes in one topology domain.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -13,13 +13,13 @@ import msgspec
 
 from agent.core.provisioning.bin_packing.offering_masks import lowest_bit
 from agent.core.provisioning.fair_shares import order_pods_fairly
-from agent.core.provisioning.pod_assignment.placer import PodsForNewNodes
+from agent.core.provisioning.pod_assignment.placer import Assignment
 from agent.core.provisioning.scheduler_steps.packing import Packing, pack
 from agent.core.provisioning.scheduling_run import SchedulingRun
 from agent.model.names import PodKey
 
 
-def pack_within_limits(run: SchedulingRun, assignments: Sequence[PodsForNewNodes]) -> list[Packing]:
+def pack_within_limits(run: SchedulingRun, assignments: Sequence[Assignment]) -> list[Packing]:
     """Pack the pods that the limits allow. The others are unassigned, and so wait again in ``run.placer``."""
     full_packings = pack(run, assignments)
     if not full_packings or _limits_allow(run, full_packings):
@@ -65,8 +65,8 @@ def _estimated_costs(packings: Iterable[Packing]) -> dict[PodKey, float]:
 
 
 def _largest_allowed_part(
-    run: SchedulingRun, assignments: Sequence[PodsForNewNodes], queue: Sequence[PodKey]
-) -> list[PodsForNewNodes]:
+    run: SchedulingRun, assignments: Sequence[Assignment], queue: Sequence[PodKey]
+) -> list[Assignment]:
     """Return a copy of each assignment with only the pods that are served. The whole queue is known to be too many."""
 
     def is_allowed(pod_count: int) -> bool:
@@ -91,7 +91,7 @@ def _search_allowed_count(is_allowed: Callable[[int], bool], *, allowed: int, to
     return allowed
 
 
-def _restricted_to(assignments: Iterable[PodsForNewNodes], pod_keys: Iterable[PodKey]) -> list[PodsForNewNodes]:
+def _restricted_to(assignments: Iterable[Assignment], pod_keys: Iterable[PodKey]) -> list[Assignment]:
     """Return a copy of each assignment that has only these pods."""
     chosen = frozenset(pod_keys)
     copies = []
