@@ -41,11 +41,10 @@ class CandidateDomain(msgspec.Struct):
     affinity_capacity: int = 0
     """How many of the pods that must be together could go here. It is 0 for groups without such an affinity."""
 
-    def advance_to_capacity(self, group: PodGroup, host_rule: HostRule) -> bool:
-        """Pop ``nodes`` until the last can take a pod of the group. Return whether one can, or a new node could."""
+    def drop_full_nodes(self, group: PodGroup, host_rule: HostRule) -> None:
+        """Pop ``nodes`` until the last can take a pod of the group, or none is left."""
         while self.nodes and not self.nodes[-1].count_fitting(group, host_rule, 1):
             self.nodes.pop()
-        return bool(self.nodes) or self.offerings is not None
 
     def overlaps(self, other: CandidateDomain) -> bool:
         """Return whether the domains agree in all topology keys that both have."""

@@ -3,8 +3,14 @@
 As in kube-scheduler, an affinity is *waived* while it matches the pod itself and no placed pod. So the first pod could
 go anywhere, and it is sent where most of the others can follow.
 
-A *group* is a set of identical pods, a *selector* is the number that stands for a pod selector, and a *host rule* holds
-the constraints on pods that share a node. A topology *counter* is the number of selected pods in one domain.
+For example, five pods must share a zone. Zone a has capacity for two and zone b for all, so ``with_affinity_capacities``
+rates them 2 and 5, and the first pod goes to b. If the pods must also share a node, ``place_on_one_node`` runs next.
+
+* A *turn* places one *group* of identical pods at one *level*, which says which of its preferences apply.
+* A *candidate* is a domain, such as a zone, with the existing nodes and the offerings for new ones that suit the group.
+* An *assignment* is a set of the group's pods that are to get new nodes in one domain.
+* A *host rule* holds the constraints on pods that share a node.
+* A topology *counter* is the number of pods in one domain that a spread or (anti-)affinity rule selects.
 """
 
 from collections.abc import Sequence
@@ -36,55 +42,74 @@ class _SharedNodeOption(NamedTuple):
 def with_affinity_capacities(
     turn: GroupTurn, candidates: Sequence[CandidateDomain], waived: frozenset[int]
 ) -> list[CandidateDomain]:
-    """Return the candidates, each with the number of waiting pods with a ``waived`` affinity that it can take."""
+    """Return the candidates, each with the number of waiting pods with a waived affinity that it can take.
+
+    ``waived`` has the numbers of these affinities' pod selectors.
+    """
     placer = turn.placer
     totals = [0] * len(candidates)
     # The pods that must be together may belong to several groups, for example because their requests differ.
     for group_index, keys in placer.waiting.items():
-        last_level = placer.last_level(group_index)
-        required_affinities = placer.groups[group_index].levels[last_level].affinity
-        if not keys or not any(affinity.selector in waived for affinity in required_affinities):
-            continue
-        member = GroupTurn.of(placer, group_index, last_level, turn.domain_finder, [])
-        capacities = [(other, _pod_capacity(member, other)) for other in candidate_domains(member)]
-        for index, domain in enumerate(candidates):
-            capacity_here = sum(capacity for other, capacity in capacities if domain.overlaps(other))
-            totals[index] += min(len(keys), capacity_here)
+        required_affinities = placer.groups[group_index].required_level.affinity
+        if keys and any(affinity.selector in waived for affinity in required_affinities):
+            for index, capacity in enumerate(_group_capacities(turn, group_index, candidates)):
+                totals[index] += capacity
     return [
         msgspec.structs.replace(domain, affinity_capacity=total)
         for domain, total in zip(candidates, totals, strict=True)
     ]
 
 
+def _group_capacities(turn: GroupTurn, group_index: int, candidates: Sequence[CandidateDomain]) -> list[int]:
+    """Return, for each candidate, how many waiting pods of this group it can take if they give up all preferences."""
+    level = turn.placer.last_level(group_index)
+    group_turn = GroupTurn.of(turn.placer, group_index, level, turn.domain_finder, assignments=[])  # it assigns nothing
+    # This group may use other topology keys than the candidates, so its domains are matched to them by overlap.
+    capacities = [(domain, _pod_capacity(group_turn, domain)) for domain in candidate_domains(group_turn)]
+    totals = [sum(count for domain, count in capacities if candidate.overlaps(domain)) for candidate in candidates]
+    return [min(total, group_turn.waiting_count) for total in totals]
+
+
 def _pod_capacity(turn: GroupTurn, domain: CandidateDomain) -> int:
     """Return for how many of the group's waiting pods the domain has resources: all, if nodes can be launched."""
     waiting_count = turn.waiting_count
-    if domain.offerings is not None:
+    can_launch = domain.offerings is not None
+    if can_launch:
         return waiting_count
     return sum(node.count_fitting(turn.group, NO_HOST_RULE, waiting_count) for node in domain.nodes)
 
 
-def place_on_one_node(turn: GroupTurn, candidates: list[CandidateDomain]) -> list[CandidateDomain]:
-    """Place as many of the group's pods as possible on one node, and return the candidates for the others."""
-    rules = turn.topology_rules
-    host_rule = without_affinity(turn.host_rule, rules.waived_selectors())
+def place_on_one_node(turn: GroupTurn, candidates: list[CandidateDomain]) -> bool:
+    """Place the turn's first pods, as many as possible, on one node. Return whether any node could take one.
+
+    ``candidates`` is the result of ``with_affinity_capacities``.
+    """
+    host_rule = without_affinity(turn.host_rule, turn.topology_rules.waived_selectors())
     options = _shared_node_options(turn, host_rule, candidates)
     if not options:
-        return candidates
-
+        return False
     max_pods, domain, node = max(options, key=_SharedNodeOption.score)
     if node is not None:
-        counters = rules.entries(domain.values, lambda spread: spread.includes_node(node))
-        pod_count = _count_placeable_pods(rules, domain.values, counters, max_pods)
-        turn.placer.place_next(turn.group_index, turn.level, node, pod_count)
+        _place_on_existing_node(turn, domain, node, max_pods)
     else:
-        assignment = turn.get_or_add_assignment(domain)
-        assignment.host_rule = host_rule
-        assignment.pods_per_unit = _count_placeable_pods(rules, domain.values, assignment.counters, max_pods)
-        turn.placer.assign_next(assignment, assignment.pods_per_unit)
+        _assign_to_new_node(turn, domain, host_rule, max_pods)
+    return True
 
-    # A further new node would separate the pods.
-    return [msgspec.structs.replace(candidate, offerings=None) for candidate in candidates]
+
+def _place_on_existing_node(turn: GroupTurn, domain: CandidateDomain, node: ExistingNode, max_pods: int) -> None:
+    counters = turn.topology_rules.entries(domain.values, lambda spread: spread.includes_node(node))
+    pod_count = _count_placeable_pods(turn.topology_rules, domain.values, counters, max_pods)
+    turn.placer.place_next(turn.group_index, turn.level, node, pod_count)
+
+
+def _assign_to_new_node(turn: GroupTurn, domain: CandidateDomain, host_rule: HostRule, max_pods: int) -> None:
+    """Add an assignment whose pods form one *unit*, which bin packing never splits between nodes."""
+    assignment = turn.get_or_add_assignment(domain)
+    assert not assignment.keys, "each turn has its own assignments, and these are its first pods"
+    pod_count = _count_placeable_pods(turn.topology_rules, domain.values, assignment.counters, max_pods)
+    assignment.host_rule = host_rule
+    assignment.pods_per_unit = pod_count
+    turn.placer.assign_next(assignment, pod_count)
 
 
 def _shared_node_options(
@@ -100,7 +125,7 @@ def _shared_node_options(
     for domain in candidates:
         if not rules.allows(domain.values, thresholds):
             continue
-        for node in reversed(domain.nodes):
+        for node in reversed(domain.nodes):  # a stack, whose top node wins a tie
             options.append(_SharedNodeOption(node.count_fitting(group, host_rule, waiting_count), domain, node))
         if domain.offerings is not None:
             allowed_by_rule = EMPTY_HOST.count_fitting(host_rule, waiting_count)
@@ -116,7 +141,7 @@ def _count_placeable_pods(
 
     The caller must have checked that the first pod is allowed, so the result is at least 1.
     """
-    # The pods are counted on trial, and subtracted again at the end.
+    # The pods are counted on trial, and subtracted again at the end. Each can change the thresholds for the next.
     pod_count = 1
     add_to_counts(counters, 1)
     while pod_count < max_pods and rules.allows(values, rules.thresholds()):
