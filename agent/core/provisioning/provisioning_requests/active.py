@@ -21,7 +21,7 @@ from agent.core.scheduling.pod_classification import find_pending_pods, pods_lau
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
-from agent.model.provisioning_requests import ProvisioningRequest
+from agent.model.provisioning_requests import ATOMIC, ProvisioningRequest
 
 
 class ActiveRequest(msgspec.Struct, frozen=True):
@@ -34,6 +34,16 @@ class ActiveRequest(msgspec.Struct, frozen=True):
     """The real pods that need a node, by the key of the placeholder that each replaces."""
     bound_count: int
     """How many of its real pods have a node."""
+
+    @property
+    def is_provisioned(self) -> bool:
+        """Whether the request has been told that its capacity is there."""
+        return self.request.is_true("Provisioned")
+
+    @property
+    def is_capacity_check(self) -> bool:
+        """Whether its class is check-capacity, the only other one than best-effort-atomic-scale-up that is served."""
+        return self.request.provisioning_class != ATOMIC
 
     @property
     def unbound_keys(self) -> tuple[PodKey, ...]:
@@ -82,18 +92,14 @@ def _replace_placeholders(
 ) -> ActiveRequest:
     """Return the request's pods, in which each real pod has replaced one placeholder.
 
+    A real pod for which no placeholder is left is not in ``pending``. It counts in ``bound_count`` once it is bound.
+
     Args:
         request: The request.
         real_pods: The pods that name the request.
         pending_keys: The keys of all pods that need a node.
         claim_by_pod: The name of the NodeClaim that was launched or uncordoned for each pod or placeholder.
     """
-    placeholders = sorted(create_placeholders(request), key=lambda pod: pod.key)
-    unbooked = [pod for pod in placeholders if pod.key not in claim_by_pod]
-    # Those of one node stay together, so that the node gets all of its real pods early, and can be uncordoned.
-    booked = sorted((pod for pod in placeholders if pod.key in claim_by_pod), key=lambda pod: claim_by_pod[pod.key])
-    unbooked_first = [*unbooked, *booked]
-
     # A pod that kube-scheduler has not tried yet replaces no placeholder.
     tried_pods = [pod for pod in real_pods if pod.key in pending_keys or pod.node_name or pod.nominated_node]
     tried_pods.sort(key=creation_order)
@@ -106,13 +112,29 @@ def _replace_placeholders(
         else:
             pods_provided_for.append(pod)
 
-    # The booked nodes are left to the pods that need one.
-    pod_by_placeholder = match_to_placeholders(pods_provided_for, unbooked_first)
-    booked_first = [pod for pod in reversed(unbooked_first) if pod.key not in pod_by_placeholder]
-    pod_by_placeholder |= match_to_placeholders(pods_needing_node, booked_first)
+    # The two kinds of pods take placeholders from opposite ends, so the booked nodes are left to those that need one.
+    # Of [unbooked, a1, a2, b1, b2] with the nodes a and b, a bound pod takes "unbooked", and two pods that need a node
+    # take b2 and b1. So b gets all of its real pods early, and can be uncordoned.
+    placeholders = _unbooked_first(create_placeholders(request), claim_by_pod)
+    pod_by_placeholder = match_to_placeholders(pods_provided_for, placeholders)
+    free_placeholders = _not_replaced(placeholders, pod_by_placeholder)
+    pod_by_placeholder |= match_to_placeholders(pods_needing_node, free_placeholders[::-1])
     return ActiveRequest(
         request=request,
-        placeholders=tuple(pod for pod in unbooked_first if pod.key not in pod_by_placeholder),
+        placeholders=_not_replaced(placeholders, pod_by_placeholder),
         pending={key: pod for key, pod in pod_by_placeholder.items() if pod.key in pending_keys},
         bound_count=sum(pod.node_name is not None for pod in tried_pods),
     )
+
+
+def _unbooked_first(placeholders: Iterable[Pod], claim_by_pod: Mapping[PodKey, str]) -> list[Pod]:
+    """Sort the placeholders: those without a booked node, and then the others node by node."""
+
+    def sort_key(placeholder: Pod) -> tuple[bool, str, PodKey]:
+        return placeholder.key in claim_by_pod, claim_by_pod.get(placeholder.key, ""), placeholder.key
+
+    return sorted(placeholders, key=sort_key)
+
+
+def _not_replaced(placeholders: Iterable[Pod], pod_by_placeholder: Mapping[PodKey, Pod]) -> tuple[Pod, ...]:
+    return tuple(placeholder for placeholder in placeholders if placeholder.key not in pod_by_placeholder)

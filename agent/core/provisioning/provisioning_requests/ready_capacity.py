@@ -2,11 +2,17 @@
 
 With a ProvisioningRequest, Kueue asks for capacity for all pods of a job before it creates them. Each requested pod is
 a *placeholder*, which exists only in the plan, until a real pod takes its place. A request of the class
-best-effort-atomic-scale-up (``ATOMIC``) may get new nodes. One of the class check-capacity never does.
+best-effort-atomic-scale-up may get new nodes, which are *booked* for it. One of the class check-capacity never does.
+
+class           provisioned  placed here     a placeholder without a placement
+atomic          no           no              may get a new node
+atomic          yes          those that fit  may get a new node
+check-capacity  no           all or none     fails, or waits if the request was not tried
+check-capacity  yes          those that fit  waits
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -21,7 +27,6 @@ from agent.core.state.cluster import ClusterState
 from agent.core.state.state_nodes import state_nodes_of
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
-from agent.model.provisioning_requests import ATOMIC
 from agent.model.reasons import Reason, SchedulingFailure, pluralize
 
 _MAX_CAPACITY_CHECKS: Final = 32
@@ -32,6 +37,14 @@ _ALL_POOLS: Final = ""
 """Stands for the NodePool's name in a reason that applies to all pools."""
 
 
+class _RequestShape(NamedTuple):
+    """A key that is equal for requests that need the same capacity."""
+
+    pod_count: int
+    pod_sets_json: bytes
+    """Encoded, because a Pod contains dicts and cannot be hashed."""
+
+
 def place_on_ready_nodes(
     cluster: ClusterState, inputs: SchedulingInput, requests: Sequence[ActiveRequest]
 ) -> SchedulingResult:
@@ -40,31 +53,31 @@ def place_on_ready_nodes(
     Provisioned requests come first, so that their capacity is not promised twice. Then each waiting request of the
     class check-capacity gets capacity for all of its pods, or for none.
 
-    ``inputs.pods`` must include the placeholders and pending pods of all ``requests``.
+    ``inputs.pods`` must include each request's ``unbound_keys``: its placeholders and its pending real pods.
 
     The result has no launches. Its ``waiting`` and ``failures`` list the placeholders for which no node may be
     launched. The caller schedules all other pods that got no placement here like any pending pod.
     """
-    provisioned = [active for active in requests if active.request.is_true("Provisioned")]
-    # A provisioned check-capacity request is in both lists. Its placeholders never get a new node.
-    capacity_checks = [active for active in requests if active.request.provisioning_class != ATOMIC]
-    if not provisioned and not capacity_checks:
+    if not any(active.is_provisioned or active.is_capacity_check for active in requests):
         return SchedulingResult()
     inputs = _restricted_to_ready_nodes(cluster, inputs)
     pod_by_key = {pod.key: pod for pod in inputs.pods}
 
-    provisioned_keys: list[PodKey] = []
-    for active in provisioned:
-        provisioned_keys += active.unbound_keys
+    provisioned_keys = [key for active in requests if active.is_provisioned for key in active.unbound_keys]
     result = _schedule_more(inputs, pod_by_key, SchedulingResult(), provisioned_keys)
-    unprovisioned_checks = [active for active in capacity_checks if not active.request.is_true("Provisioned")]
-    result, failures = _run_capacity_checks(inputs, pod_by_key, result, unprovisioned_checks)
 
-    decided_keys = {placement.pod for placement in result.placements} | {failure.pod for failure in failures}
-    waiting_keys = []
-    for active in capacity_checks:
-        waiting_keys += [pod.key for pod in active.placeholders if pod.key not in decided_keys]
-    return SchedulingResult(placements=result.placements, failures=tuple(failures), waiting=tuple(waiting_keys))
+    open_checks = [active for active in requests if active.is_capacity_check and not active.is_provisioned]
+    result, failures = _run_capacity_checks(inputs, pod_by_key, result, open_checks)
+
+    decided = SchedulingResult(placements=result.placements, failures=tuple(failures))
+    return replace(decided, waiting=_waiting_placeholders(requests, decided))
+
+
+def _waiting_placeholders(requests: Iterable[ActiveRequest], decided: SchedulingResult) -> tuple[PodKey, ...]:
+    """Return the placeholders of check-capacity requests that have neither a placement nor a failure."""
+    decided_keys = {placement.pod for placement in decided.placements} | {failure.pod for failure in decided.failures}
+    keys = [placeholder.key for active in requests if active.is_capacity_check for placeholder in active.placeholders]
+    return tuple(key for key in keys if key not in decided_keys)
 
 
 def _run_capacity_checks(
@@ -78,22 +91,27 @@ def _run_capacity_checks(
     A request that is not tried because of ``_MAX_CAPACITY_CHECKS`` gets neither placements nor failures.
     """
     failures: list[SchedulingFailure] = []
-    reason_by_shape: dict[tuple[int, bytes], Reason] = {}  # a request that equals one which did not fit is not tried
+    reason_by_shape: dict[_RequestShape, Reason] = {}  # a request that equals one which did not fit is not tried
     checks_left = _MAX_CAPACITY_CHECKS
     for active in requests:
         shape = _request_shape(active)
-        if shape not in reason_by_shape and checks_left:
+        if shape in reason_by_shape:
+            failures += _placeholder_failures(active, reason_by_shape[shape])
+        elif checks_left:
             checks_left -= 1
             attempt = _schedule_more(inputs, pod_by_key, result, active.unbound_keys)
             fitting_count = len(attempt.placements) - len(result.placements)
-            if fitting_count == len(active.unbound_keys):
+            if fitting_count == shape.pod_count:
                 result = attempt
             else:
                 reason_by_shape[shape] = _no_capacity_reason(active, fitting_count, attempt.failures)
-        if shape in reason_by_shape:
-            reasons = ((_ALL_POOLS, reason_by_shape[shape]),)
-            failures += [SchedulingFailure(pod.key, reasons) for pod in active.placeholders]
+                failures += _placeholder_failures(active, reason_by_shape[shape])
     return result, failures
+
+
+def _placeholder_failures(active: ActiveRequest, reason: Reason) -> list[SchedulingFailure]:
+    reasons = ((_ALL_POOLS, reason),)
+    return [SchedulingFailure(placeholder.key, reasons) for placeholder in active.placeholders]
 
 
 def _schedule_more(
@@ -130,11 +148,9 @@ def find_ready_node_names(cluster: ClusterState) -> frozenset[str]:
     return frozenset(ready_names)
 
 
-def _request_shape(active: ActiveRequest) -> tuple[int, bytes]:
-    """Return a key that is equal for requests that need the same capacity."""
+def _request_shape(active: ActiveRequest) -> _RequestShape:
     pod_sets = [(pod_set.count, pod_set.pod) for pod_set in active.request.pod_sets]
-    # They are encoded because a Pod contains dicts, and cannot be hashed.
-    return len(active.unbound_keys), msgspec.json.encode(pod_sets)
+    return _RequestShape(len(active.unbound_keys), msgspec.json.encode(pod_sets))
 
 
 def _no_capacity_reason(active: ActiveRequest, fitting_count: int, failures: Iterable[SchedulingFailure]) -> Reason:
