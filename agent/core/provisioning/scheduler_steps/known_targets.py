@@ -1,10 +1,11 @@
 """Places the pods that already have a target node, before other pods can take that capacity.
 
 A plan may have several scheduling runs, and a pod keeps the node that an earlier run has chosen. A pod also keeps the
-node that was launched for it.
+node that was launched for it. The rules about other pods, such as spread and anti-affinity, were checked when that
+choice was made. They are checked again only if the node is no longer set aside for the pod.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from agent.core.provisioning.pod_assignment.placer import PodPlacer
 from agent.core.scheduling.equivalent_pods import PodGroup
@@ -27,6 +28,7 @@ def place_on_known_targets(
 
     # Headroom is spare capacity, which is kept free by placeholder pods. If evicted pods took it instead of their
     # replacement node, the headroom would be launched again, and the replacement would be removed as empty.
+    # Without headroom, they are scheduled like any other pod.
     has_headroom = any(pod.placeholder_for is not None and pod.placeholder_for.is_headroom for pod in pods)
     if has_headroom:
         _place_on_replacement_nodes(placer, {pod.key for pod in pods if pod.node_name is not None})
@@ -59,46 +61,42 @@ def _place_on_promised_nodes(placer: PodPlacer, nominations: Mapping[PodKey, str
 
     That is while the node is starting, while it is booked for a ProvisioningRequest, or while ``nominations`` names
     it as the pod's nominated node, which means that kube-scheduler is about to bind the pod there.
-
-    This runs before other pods can take that capacity. The node's resources, labels and taints are checked. Rules
-    about other pods are not.
     """
-    group_by_pod = _group_by_waiting_pod(placer)
-    for node in placer.nodes:
-        is_set_aside = node.stage is not NodeStage.INITIALIZED or node.is_booked
-        for key in node.intended_pods:
-            is_waiting = key in group_by_pod and key not in placer.placed
-            if not is_waiting or not (is_set_aside or nominations.get(key) == node.name):
-                continue
-            group_index = group_by_pod[key]
-            group = placer.groups[group_index]
-            if node.accepts(group.rules, group.required_level) and node.count_fitting(group, NO_HOST_RULE, 1):
-                placer.place_pod(group_index, node, key)
+    for node, key, group_index in _waiting_intended_pods(placer):
+        is_set_aside = node.stage is not NodeStage.INITIALIZED or node.is_booked or nominations.get(key) == node.name
+        if is_set_aside and _fits_ignoring_other_pods(placer.groups[group_index], node):
+            placer.place_pod(group_index, node, key)
 
 
 def _place_on_replacement_nodes(placer: PodPlacer, moving_pods: Collection[PodKey]) -> None:
-    """Place each of these pods on the initialized node that was launched for it, if all its required rules hold.
+    """Place each of these pods, which still run elsewhere, on the node launched for it, even if not set aside."""
+    for node, key, group_index in _waiting_intended_pods(placer):
+        if key in moving_pods and _fits_with_required_rules(placer, group_index, node):
+            placer.place_pod(group_index, node, key)
 
-    ``moving_pods`` still run on another node. Unlike in ``_place_on_promised_nodes``, their new node is no longer
-    set aside for them, and rules about other pods are checked too.
-    """
-    group_by_pod = _group_by_waiting_pod(placer)
+
+def _waiting_intended_pods(placer: PodPlacer) -> Iterator[tuple[ExistingNode, PodKey, int]]:
+    """Yield each node, a pod that it was launched for, and the pod's group index. Pods placed meanwhile are skipped."""
+    group_by_pod = {key: group_index for group_index, keys in placer.waiting.items() for key in keys}
     for node in placer.nodes:
         for key in node.intended_pods:
-            if key not in moving_pods or key not in group_by_pod or key in placer.placed:
-                continue
-            group_index = group_by_pod[key]
-            group = placer.groups[group_index]
-            level = placer.last_level(group_index)
-            rules = placer.topology_rules(group_index, level)
-            if not node.accepts(group.rules, group.required_level):
-                continue
-            if not node.count_fitting(group, group.host_rules[level], 1):
-                continue
-            node_domain = tuple(map(node.domain, rules.keys))
-            if rules.allows(node_domain, Thresholds(rules.global_minimums(), waived_selectors=frozenset())):
-                placer.place_pod(group_index, node, key)
+            if key in group_by_pod and key not in placer.placed:
+                yield node, key, group_by_pod[key]
 
 
-def _group_by_waiting_pod(placer: PodPlacer) -> dict[PodKey, int]:
-    return {key: group_index for group_index, keys in placer.waiting.items() for key in keys}
+def _fits_ignoring_other_pods(group: PodGroup, node: ExistingNode) -> bool:
+    """Return whether the node has the labels, taints and free resources that a pod of the group requires."""
+    return node.accepts(group.rules, group.required_level) and node.count_fitting(group, NO_HOST_RULE, limit=1) > 0
+
+
+def _fits_with_required_rules(placer: PodPlacer, group_index: int, node: ExistingNode) -> bool:
+    """Return whether a pod of the group fits, and its required rules about other pods allow the node too."""
+    group = placer.groups[group_index]
+    # A level says which preferences apply. The last has none, and is the index of ``group.required_level``.
+    level = placer.last_level(group_index)
+    rules = placer.topology_rules(group_index, level)
+    if not _fits_ignoring_other_pods(group, node) or not node.count_fitting(group, group.host_rules[level], limit=1):
+        return False
+    node_domains = tuple(map(node.domain, rules.keys))
+    # No affinity is waived: the pods that it selects must be in the node's domain already.
+    return rules.allows(node_domains, Thresholds(rules.global_minimums(), waived_selectors=frozenset()))
