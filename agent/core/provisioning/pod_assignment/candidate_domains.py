@@ -114,7 +114,7 @@ class GroupTurn(msgspec.Struct):
         A spread counts only the nodes that pass its filter on labels and taints. A new node is judged by its offerings.
         """
         new_nodes = FutureNodes(self.domain_finder.offering_indexes)
-        return self.topology_rules.entries(values, lambda spread: new_nodes.passes_filter(offerings, spread.filter))
+        return self.topology_rules.entries(values, lambda spread: new_nodes.includes_new_node(offerings, spread.filter))
 
 
 def reachable_domains(placer: PodPlacer, group_index: int, level: int, finder: DomainFinder) -> list[NodeDomains]:

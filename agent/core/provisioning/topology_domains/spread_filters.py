@@ -6,6 +6,12 @@ types, each in one zone with one capacity type, from one NodePool.
 
 A *mask* is a set of offerings, as the bits of an int. The *alternatives* of a filter are node affinity terms, of which
 a node must meet one. A filter without alternatives accepts any labels.
+
+A pod is counted before its node is chosen from a set of *candidate* offerings. Labels and taints differ in that:
+
+* The scheduler splits the candidates by the labels that ``keys_tested_by`` returns, such as the architecture. Those of
+  one part agree in these labels, so it is enough that any one of them meets the filter.
+* They are not split by taints, so the filter must tolerate all of them.
 """
 
 from collections.abc import Sequence
@@ -38,6 +44,7 @@ class FutureNodes(msgspec.Struct, frozen=True):
             tolerated = mask_of_tolerated_pools(offerings, node_filter.tolerates) & offerings.usable_mask
             for alternative in alternatives:
                 values = offerings.label_values(offerings.mask_matching(alternative) & tolerated, topology_key)
+                # An offering may leave a label open, such as ``team In [a, b]``, and match with only some values.
                 possible |= {value for value in values if alternative.get(topology_key).allows(value)}
         return frozenset(possible)
 
@@ -49,43 +56,38 @@ class FutureNodes(msgspec.Struct, frozen=True):
         keys: set[str] = set()
         for alternative in node_filter.alternatives:
             keys.update(key for key, _ in alternative)
-        keys.discard(names.HOSTNAME)
-        if not keys or self._all_meet(node_filter.alternatives):
+        keys.discard(names.HOSTNAME)  # a new node has none yet, so offerings cannot be split by it
+        if not keys or self._all_offerings_meet(node_filter.alternatives):
             return frozenset()
         return frozenset(keys)
 
-    def _all_meet(self, alternatives: Sequence[Requirements]) -> bool:
-        for offerings in self.offering_indexes:
-            matching = union(map(offerings.mask_matching, alternatives))
-            if offerings.usable_mask & ~matching:
-                return False
-        return True
-
-    def passes_filter(self, candidates: DomainOfferings, node_filter: NodeFilter) -> bool:
+    def includes_new_node(self, candidates: DomainOfferings, node_filter: NodeFilter) -> bool:
         """Return whether a constraint with this filter would count a new node from one of the ``candidates``."""
         offerings = self.offering_indexes[candidates.weight_rank]
         if _may_have_untolerated_taint(offerings, candidates, node_filter):
             return False
         if not node_filter.alternatives:
             return True
-        return any(_meets(offerings, candidates, alternative) for alternative in node_filter.alternatives)
+        return any(_any_candidate_meets(offerings, candidates, alternative) for alternative in node_filter.alternatives)
+
+    def _all_offerings_meet(self, alternatives: Sequence[Requirements]) -> bool:
+        for offerings in self.offering_indexes:
+            matching = union(map(offerings.mask_matching, alternatives))
+            if offerings.usable_mask & ~matching:
+                return False
+        return True
 
 
 def _may_have_untolerated_taint(offerings: OfferingIndex, candidates: DomainOfferings, node_filter: NodeFilter) -> bool:
-    """Return whether any candidate is from a pool that the filter rejects. The node's pool is not chosen yet.
-
-    Always False for a filter that ignores taints, and also for one that honors them but has no tolerations.
-    """
+    """Return whether any candidate is from a pool that the filter rejects."""
+    # None means that taints are ignored. Known defect: an empty tuple is treated alike, although kube-scheduler then
+    # rejects every tainted node. It is rare, because admission gives pods two default tolerations.
     if not node_filter.tolerations:
         return False
     return bool(candidates.mask & ~mask_of_tolerated_pools(offerings, node_filter.tolerates))
 
 
-def _meets(offerings: OfferingIndex, candidates: DomainOfferings, alternative: Requirements) -> bool:
-    """Return whether any candidate meets the alternative.
-
-    One is enough, because ``Topology.keys_to_settle`` has the offerings split by the labels that decide this.
-    """
+def _any_candidate_meets(offerings: OfferingIndex, candidates: DomainOfferings, alternative: Requirements) -> bool:
     if not alternative.overlaps(candidates.requirements):
         return False
     return bool(offerings.mask_matching(alternative & candidates.requirements) & candidates.mask)
