@@ -34,7 +34,8 @@ def why_pool_launches_nothing(
     """Return why the pool launches no node for a group of equal pods.
 
     ``limits`` includes the nodes that are planned. ``topology_message`` describes the affinity or spread rule that
-    blocks the pods, if there is one.
+    blocks the pods, if there is one. If a limit forbids a launch, that wait is recorded in ``limits``, so that the
+    result can say when launchesPerMinute allows the next one.
     """
     suitable = suitable_offerings(offerings, pool.name, group)
     if not suitable:
@@ -48,11 +49,17 @@ def why_pool_launches_nothing(
 
     in_unusable_reservations = reservations.blocked_mask(offerings)
     launchable = available & ~in_unusable_reservations
-    if not launchable and (reservations_full := reservations.why_blocked(pool.name, offerings, available)):
+    if not launchable:
+        reservations_full = reservations.why_blocked(pool.name, offerings, available)
+        assert reservations_full is not None, "only reserved offerings are blocked, and there is a reason for those"
         return reservations_full
 
     rejected_by_ec2 = suitable & ~available & ~in_unusable_reservations
-    return _RemainingOfferings(pool, offerings, limits, launchable, rejected_by_ec2).why_not_launched(topology_message)
+    remaining = _RemainingOfferings(pool, offerings, limits, launchable, rejected_by_ec2)
+    forbidding_limit = limits.why_forbidden(offerings, pool.name, remaining.candidates)
+    if forbidding_limit is not None:
+        limits.record_wait(forbidding_limit)
+    return remaining.why_not_launched(forbidding_limit, topology_message)
 
 
 class _RemainingOfferings(msgspec.Struct, frozen=True):
@@ -70,9 +77,16 @@ class _RemainingOfferings(msgspec.Struct, frozen=True):
         """Both kinds of offerings. Limits and minValues are judged by these, because capacity errors are temporary."""
         return self.launchable | self.rejected_by_ec2
 
-    def why_not_launched(self, topology_message: str | None) -> Reason:
-        """Return the first cause that applies."""
-        no_node_allowed = self._why_limits_forbid(self.candidates) or self._why_ec2_is_the_obstacle()
+    def why_not_launched(self, forbidding_limit: Reason | None, topology_message: str | None) -> Reason:
+        """Return the first cause that applies.
+
+        1. A topology rule. Its message also names the first of 3 and 5 that applies, but never 2 or 4.
+        2. The pool has too few types for minValues.
+        3. No node is allowed: ``forbidding_limit`` rules out all candidates, or EC2 lacks those that would do.
+        4. Too few types for minValues are within the limits.
+        5. A limit has rejected a node earlier in this run.
+        """
+        no_node_allowed = forbidding_limit or self._why_ec2_is_the_obstacle()
         # This limit has rejected a node that the run had planned. It may still allow a smaller one, so it comes last.
         earlier_rejection = self.limits.rejection_by_pool.get(self.pool.name)
 
@@ -88,23 +102,23 @@ class _RemainingOfferings(msgspec.Struct, frozen=True):
             or _unknown_cause(self.pool)
         )
 
-    def _why_limits_forbid(self, mask: OfferingMask) -> Reason | None:
-        reason = self.limits.why_forbidden(self.offerings, self.pool.name, mask)
-        if reason is not None:
-            self.limits.record_wait(reason)
-        return reason
-
     def _why_ec2_is_the_obstacle(self) -> Reason | None:
-        """Blame EC2 if what it has left is too large for a limit or too few for minValues, and the rest would do."""
+        """Blame EC2 if what it has left is too large for a limit or too few for minValues, and the rest would do.
+
+        For example, a limit leaves 4 CPUs, and EC2 has capacity only for the types with 8.
+        """
         if not self.rejected_by_ec2:
             return None
-        is_forbidden = self._why_limits_forbid(self.launchable) is not None
-        is_blocked = is_forbidden or not self._meets_min_values_within_limits(self.launchable)
-        if is_blocked and self._meets_min_values_within_limits(self.candidates):
-            return explain_capacity_errors_within_limits(
-                self.limits.inputs, self.offerings, self.pool.name, self.rejected_by_ec2
-            )
-        return None
+        is_forbidden = self.limits.why_forbidden(self.offerings, self.pool.name, self.launchable) is not None
+        launchable_is_blocked = is_forbidden or not self._meets_min_values_within_limits(self.launchable)
+        if not launchable_is_blocked:
+            return None
+        would_work_without_errors = self._meets_min_values_within_limits(self.candidates)
+        if not would_work_without_errors:
+            return None
+        return explain_capacity_errors_within_limits(
+            self.limits.inputs, self.offerings, self.pool.name, self.rejected_by_ec2
+        )
 
     def _why_too_few_types(self) -> Reason | None:
         shortfall = self._min_values_shortfall(self.candidates)
