@@ -64,9 +64,9 @@ def _groups_in_order(placer: PodPlacer) -> list[int]:
                 # The largest set of pods that must be together comes first, and its groups are kept adjacent.
                 return (_Phase.SELF_AFFINITY, -pods_by_affinity[selector], selector, group_index)
             return (_Phase.AFFINITY_TO_OTHERS, group_index)
-        if constraints.keys:
+        if constraints.keys:  # the topology keys of its own rules
             return (_Phase.TOPOLOGY_RULES, group_index)
-        if placer.topology_rules(group_index, 0).keys:
+        if placer.topology_rules(group_index, 0).keys:  # these include the topology keys of other pods' rules
             return (_Phase.SELECTED_BY_OTHERS, group_index)
         return (_Phase.UNCONSTRAINED, group_index)
 

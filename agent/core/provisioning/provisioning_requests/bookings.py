@@ -57,7 +57,10 @@ def _with_booking_toleration(pod: Pod) -> Pod:
 
 
 def _booked_node_for_planning(state_node: StateNode, active: ActiveRequest | None) -> StateNode:
-    """Return a copy of a booked node that is uncordoned, and tainted for its request unless ``active`` is None."""
+    """Return a copy of a booked node that is uncordoned, and tainted for its request unless ``active`` is None.
+
+    In its NodeClaim's annotation, each placeholder is replaced by the pending real pod that has taken its place.
+    """
     node = state_node.node
     claim = state_node.claim
     booking_taints = (booking_taint(active.request.key),) if active is not None else ()
@@ -66,7 +69,6 @@ def _booked_node_for_planning(state_node: StateNode, active: ActiveRequest | Non
         node = replace(node, unschedulable=False, taints=(*other_taints, *booking_taints))
 
     if claim is not None and active is not None:
-        # The NodeClaim lists the placeholders that it was launched for. Real pods inherit their places.
         pod_keys = [active.pending[key].key if key in active.pending else key for key in pods_launched_for(claim)]
         annotations = claim.meta.annotations | {names.LAUNCHED_FOR_PODS: msgspec.json.encode(pod_keys).decode()}
         meta = replace(claim.meta, annotations=annotations)

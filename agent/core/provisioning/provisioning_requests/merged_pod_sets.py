@@ -51,7 +51,8 @@ def _provisioned_requests_newest_first(snapshot: Snapshot) -> list[tuple[datetim
         condition = request.condition("Provisioned") if request.is_true("Provisioned") else None
         if condition is None or condition.last_transition is None:
             continue
-        if request.provisioning_class and not request.is_finished:
+        is_for_joinery = bool(request.provisioning_class)  # empty if it is left to another autoscaler
+        if is_for_joinery and not request.is_finished:
             provisioned.append((condition.last_transition, request))
     return sorted(provisioned, key=lambda entry: entry[0], reverse=True)
 

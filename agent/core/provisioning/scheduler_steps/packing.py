@@ -108,6 +108,7 @@ def _group_by_demand(
 
 
 def _build_demand(offerings: OfferingIndex, key: _DemandKey, assignments: Iterable[Assignment]) -> PodDemand:
+    # There is no remainder: an assignment with several pods per unit holds exactly one unit.
     units = sum(len(assignment.keys) for assignment in assignments) // key.pods_per_unit
     open_requirements = offerings.requirements_on_open_labels(key.requirements)
     return PodDemand(key.requests, units, key.mask, open_requirements, key.host_rule, key.pods_per_unit)

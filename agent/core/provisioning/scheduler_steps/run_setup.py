@@ -34,7 +34,7 @@ def start_scheduling(inputs: SchedulingInput, pods: Sequence[Pod]) -> Scheduling
 
     # Count the running pods: on their nodes for rules by host name, and in the topology for all other rules.
     for running in matched.running_pods:
-        node = running.topology_pod.node
+        node = running.topology_pod.node  # one of ``nodes``, so the topology and the placer see the change
         node.host_state = node.host_state.with_pods(running.host_rule, count=1)
     topology = Topology.of(
         matched.selectors,

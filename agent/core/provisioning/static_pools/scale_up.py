@@ -64,7 +64,7 @@ def _scale_up(inputs: SchedulingInput, pool: NodePool, limits: LimitTracker, fir
 
 def _count_nodes(inputs: SchedulingInput, pool: NodePool) -> _NodeCounts:
     replicas = list(inputs.planned_claims)
-    leaving = list(inputs.stand_in_claims)
+    leaving = list(inputs.stand_in_claims)  # for the instances that have lost their NodeClaim
     for node in inputs.nodes:
         if node.claim is None:
             continue

@@ -66,6 +66,7 @@ def _reference_pod_price(offerings: OfferingIndex, mask: OfferingMask) -> float:
     """
     requests = offerings.to_vector(_REFERENCE_POD)
     prices = []
+    # This skips each offering for which a cheaper one is at least as large. The cheapest always remains.
     for bit in offerings.non_dominated(mask, requests):
         capacity = offerings.free_capacity[bit]
         share = max(amount / max(capacity[dimension], 1) for dimension, amount in enumerate(requests) if amount)

@@ -63,7 +63,7 @@ class _Query(msgspec.Struct, frozen=True, gc=False):
 def _cached[*Args, Result](
     method: Callable[[DomainFinder, *Args], Result],
 ) -> Callable[[DomainFinder, *Args], Result]:
-    """Cache a method's results by its positional arguments, for the life of the finder."""
+    """Cache a method's results by its positional arguments, for the life of the finder. Callers must not edit them."""
 
     def cached_method(finder: DomainFinder, /, *args: *Args) -> Result:
         key = (method, args)

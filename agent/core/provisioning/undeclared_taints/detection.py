@@ -74,7 +74,8 @@ def _undeclared_node_taints(claim: NodeClaim, node: Node, now: datetime) -> tupl
     for taint in node.taints:
         if is_declared(taint, claim) or taint.key.startswith(_NODE_STATE_TAINT_PREFIXES):
             continue
-        if not is_ephemeral(taint) or (should_have_started and is_startup_taint(taint.key)):
+        is_overdue = should_have_started and is_startup_taint(taint.key)
+        if is_overdue or not is_ephemeral(taint):  # ephemeral taints, which include startup taints, go by themselves
             taints.append(taint)
     return tuple(taints)
 

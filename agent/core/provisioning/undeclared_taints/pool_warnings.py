@@ -98,7 +98,7 @@ def _pods_to_test(claim: NodeClaim, pod_by_key: Mapping[PodKey, Pod]) -> tuple[P
 def _count_new_nodes(
     cluster: ClusterState, sightings: Iterable[_Sighting], stored: Mapping[str, Backoff]
 ) -> dict[str, Backoff]:
-    """Return the records that change. Each node counts once, however often it is seen."""
+    """Return the records that change. A node counts only if it joined after the last one counted, so only once."""
     changed: dict[str, Backoff] = {}
     for sighting in sightings:
         key = sighting.record_key

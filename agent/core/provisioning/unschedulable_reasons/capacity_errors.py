@@ -51,7 +51,7 @@ def _explain(
         brief = f"NodePool {pool}: EC2 rejects its launches: {last_error.message}"
         advice = f"the next attempt is after {last_error.until:%H:%M:%S} UTC"
     else:
-        codes = _join_codes(errors) or "no capacity"
+        codes = _join_codes(errors) or "no capacity"  # there are errors, but their codes may be empty
         brief = f"NodePool {pool}: EC2 has no capacity for {lacking_types} ({codes})"
         retry_at = max(error.until for error in errors)
         advice = f"Joinery retries them after {retry_at:%H:%M:%S} UTC"

@@ -107,6 +107,7 @@ class UnschedulableExplainer:
 
     def _explain_pool(self, pool: NodePool, group: PodGroup, topology_message: str | None) -> _PoolReason:
         unusable_reason = why_unusable(pool, self._inputs)
+        # Only usable pools are sure to be in ``_offerings_by_pool``.
         reason = unusable_reason or why_pool_launches_nothing(
             pool, self._offerings_by_pool[pool.name], self._limits, group, topology_message
         )
