@@ -135,7 +135,7 @@ class PodPlacer(msgspec.Struct):
         self._put_on_node(group_index, level, node, self._take_waiting(group_index, pod_count))
 
     def place_pod(self, group_index: int, node: ExistingNode, key: PodKey) -> None:
-        """Place one particular waiting pod on the node. It ignores its preferences, so it imposes none on the node."""
+        """Place one particular waiting pod, whatever its preferences. So the last level gives its host rule."""
         self.waiting[group_index].remove(key)
         self.placement_order[key] = None
         self._put_on_node(group_index, self.last_level(group_index), node, [key])

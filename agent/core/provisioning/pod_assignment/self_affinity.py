@@ -3,7 +3,7 @@
 As in kube-scheduler, an affinity is *waived* while it matches the pod itself and no placed pod. So the first pod could
 go anywhere, and it is sent where most of the others can follow.
 
-For example, five pods must share a zone. Zone a has capacity for two and zone b for all, so ``with_affinity_capacities``
+For example, five pods must share a zone. Two fit in zone a and all in zone b, so ``with_affinity_capacities``
 rates them 2 and 5, and the first pod goes to b. If the pods must also share a node, ``place_on_one_node`` runs next.
 
 * A *turn* places one *group* of identical pods at one *level*, which says which of its preferences apply.
