@@ -95,6 +95,7 @@ def _reading_per_replica(
     """Return the highest reading of each pod name, or for a DaemonSet of each node: its pods there are one replica."""
     is_daemonset = is_daemonset_key(key)
     readings: dict[str | None, _Reading] = {}
+    replica: str | None
     for pod in pods:
         replica = pod.node_name if is_daemonset else pod.key
         cap_mib = cap_mib_by_pod.get(pod.key, math.inf)

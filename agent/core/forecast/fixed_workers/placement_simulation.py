@@ -145,7 +145,7 @@ class Simulation:
         for placement in placements:
             if placement.node in self.targets:
                 self._assign(self._pods[placement.pod], self.targets[placement.node])
-            elif placement.launch in launched:
+            elif placement.launch is not None and placement.launch in launched:
                 self._assign(self._pods[placement.pod], launched[placement.launch])
 
     def _relieve_overfull_nodes(self) -> None:
