@@ -15,7 +15,6 @@ affinity only if all terms select it, and the first pod of a group with an affin
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import NamedTuple
 
 import msgspec
 
@@ -63,13 +62,6 @@ class Thresholds(msgspec.Struct, frozen=True):
 
     global_minimums: list[int]
     waived_selectors: frozenset[int]
-
-
-class Crowding(NamedTuple):
-    """How crowded a node's domains are for one more pod. Lower is better."""
-
-    violated_spreads: int
-    matching_pods: int
 
 
 class TopologyRules(msgspec.Struct, frozen=True):
@@ -177,10 +169,14 @@ class TopologyRules(msgspec.Struct, frozen=True):
     def _meets_anti_affinity(self, node_domains: NodeDomains) -> bool:
         return not any(_pods_in(keyed.table, node_domains[keyed.key_index]) for keyed in self.avoided_tables)
 
-    def crowding(self, node_domains: NodeDomains) -> Crowding:
+    def crowding(self, node_domains: NodeDomains) -> tuple[int, int]:
         """Measure these domains in order to rank them. Unlike ``allows``, this forbids nothing.
 
         It considers all spread constraints that count the pod, including those of other pods, and ignores minDomains.
+
+        Returns:
+            The number of constraints that the pod would violate, and the number of matching pods already there. Lower
+            is better. This runs for each pod and domain, so it builds a plain tuple.
         """
         violations = 0
         matching_pods = 0
@@ -190,7 +186,7 @@ class TopologyRules(msgspec.Struct, frozen=True):
             skew = count + 1 - keyed.table.global_minimum(min_domains=0)
             if skew > keyed.table.max_skew:
                 violations += 1
-        return Crowding(violations, matching_pods)
+        return violations, matching_pods
 
     def entries(
         self, node_domains: NodeDomains, includes_node: Callable[[SpreadCounts], bool]
