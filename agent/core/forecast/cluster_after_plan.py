@@ -98,7 +98,7 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
         target_groups=None,  # All nodes then count as registered with their load balancers.
         configmap=replace(snapshot.configmap, stored=plan.stored),
         # Earlier lookups in EC2 do not apply to simulated instances.
-        # ``unwritten`` is stored state on its way to the ConfigMap. If set, it would override ``stored``.
+        # ``state_being_stored`` is on its way to the ConfigMap. If set, it would override ``stored``.
         in_process_state=replace(plan.in_process_state, missed_listings={}, state_being_stored=None),
     )
 
