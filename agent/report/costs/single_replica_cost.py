@@ -168,7 +168,7 @@ def format_paragraph(cost: SingleReplicaCost, *, is_verbose: bool = False) -> li
     paragraph = [f"Pods block consolidation of {nodes} costing {price} a month; {wasted}."]
 
     workloads = cost.blocking_workloads
-    paragraph += [f"  {advice}" for advice in workloads.describe(names_all=is_verbose)]
+    paragraph += [f"  {advice}" for advice in workloads.describe(list_all=is_verbose)]
     if workloads.downtime_pools:
         paragraph.append(f"As a last resort, {ACCEPT_DOWNTIME}: {workloads.downtime_command}")
 
