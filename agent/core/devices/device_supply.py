@@ -53,7 +53,7 @@ class DeviceSupply:
 
     def _compute_amounts(self, inventory: DeviceInventory) -> dict[str, int]:
         device_counts = self._index.device_counts(inventory)
-        amounts = Counter(device_counts)  # `update` adds, but each row of the table has names of its own
+        amounts = Counter(device_counts)  # one line for each row of the module's table; no two rows share a name
         amounts.update(self._guaranteed_capacities(inventory))
         amounts.update(self._remaining_counters(inventory))
         amounts.update(self._pause_amounts())
@@ -66,7 +66,7 @@ class DeviceSupply:
         return {name: MORE_THAN_MAX_PODS for name in self._paused_resources if name.startswith(PAUSED_PREFIX)}
 
     def _all_devices_amounts(self, device_counts: Counter[str]) -> dict[str, int]:
-        """Return the ``all-DRIVER`` amounts. A claim with ``allocationMode: All`` takes all of one, and so is alone."""
+        """Return the ``all-DRIVER`` amounts. Each is a read-write lock: ``allocationMode: All`` excludes other pods."""
         return {
             all_devices_resource(driver): MORE_THAN_MAX_PODS
             for driver in self._index.drivers_claimed_whole
@@ -127,11 +127,10 @@ def _usable_at_worst(remainders: Sequence[int], request_sizes: Collection[int]) 
     """Return how much of the devices' remaining capacity the requests can use, in whichever order they arrive.
 
     This can be less than the sum, because one request cannot be split across devices. For example, with requests of
-    4 and 6, one of two devices of 10 may be left with 4 that a request of 6 cannot use. That gives 16.
+    4 and 6 the unit is 2, so up to 6 - 2 = 4 is stranded on a device. Two devices of 10 then give 20 - 4 = 16.
     """
     unit = math.gcd(*request_sizes)  # any mix of requests consumes a multiple of this; sizes are never 0
     usable = [remainder // unit * unit for remainder in remainders]
     # At worst, all devices but one are left with an amount that is just too small for the largest request.
     stranded = max(0, len(usable) - 1) * (max(request_sizes) - unit)
-    on_emptiest_device = max(usable, default=0)
-    return max(sum(usable) - stranded, on_emptiest_device)
+    return max(sum(usable) - stranded, max(usable, default=0))  # never less than the best device alone provides
