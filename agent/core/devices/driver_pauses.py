@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.devices.device_needs import DeviceChecker, DeviceNeed
+from agent.core.devices.device_needs import DeviceChecker
 from agent.core.devices.driver_failures import DriverFailure, DriverFailures, RegisteredNode
 from agent.core.state import backoffs
 from agent.core.state.backoff_kinds import BackoffKind
@@ -45,6 +45,7 @@ def updated_pauses(
     remembered = backoffs.without_forgotten(cluster, backoffs.including_unwritten(cluster.snapshot))
     pauses = backoffs.of_kind(remembered, BackoffKind.MISSING_DEVICES)
 
+    # Start a pause for each new failure.
     for failure in (*failures.overdue, *failures.mismatched):
         pool = _pool_if_up_to_date(cluster, failure.claim)
         if pool is None:
@@ -53,15 +54,13 @@ def updated_pauses(
         if key in pauses and pauses[key].failed_at >= failure.failed_at:
             continue  # already recorded
         has_working_node = any(checker.is_met_on(failure.need, other.node) for other in nodes_by_pool[pool.name])
-        would_be_over = has_working_node and now >= failure.failed_at + _SHORT_PAUSE
-        if not would_be_over:
+        is_short_pause_over = has_working_node and now >= failure.failed_at + _SHORT_PAUSE
+        if not is_short_pause_over:
             pauses[key] = _new_pause(cluster, pool, failure, has_working_node=has_working_node)
 
+    # End the active pauses whose driver works again.
     for key, pause in pauses.items():
-        if pause.until <= now or not nodes_by_pool[pause.pool]:
-            continue  # it has ended, or no node could show a recovery
-        need = checker.register_paused_claims(resource_of_pause_key(key))
-        if _has_recovered(pause, need, nodes_by_pool[pause.pool], checker):
+        if pause.until > now and _has_recovered(key, pause, nodes_by_pool[pause.pool], checker):
             pauses[key] = replace(pause, until=now)
     return pauses
 
@@ -95,10 +94,11 @@ def _new_pause(cluster: ClusterState, pool: NodePool, failure: DriverFailure, *,
     return replace(backoff, until=until)  # in place of the back-off's usual delay
 
 
-def _has_recovered(
-    pause: Backoff, need: DeviceNeed, pool_nodes: Sequence[RegisteredNode], checker: DeviceChecker
-) -> bool:
+def _has_recovered(key: str, pause: Backoff, pool_nodes: Sequence[RegisteredNode], checker: DeviceChecker) -> bool:
     """Return whether the failed node has got its devices after all, or a node that joined later has them."""
+    if not pool_nodes:
+        return False
+    need = checker.register_paused_claims(resource_of_pause_key(key))  # the devices that the pause is about
     working_nodes = [registered for registered in pool_nodes if checker.is_met_on(need, registered.node)]
     return any(
         working.claim.name == pause.claim or working.registered_at > pause.failed_at for working in working_nodes
