@@ -9,7 +9,7 @@ Normally a pod is evicted only when its target node is ready. There are two exce
 The user's order is ``drain.disruption.may_leave_pods_pending``. This module's result becomes the field
 ``Drain.evicts_stranded_pods``, so do not read that field here.
 
-Below, a pod is "stranded" if the plan has no node for it, and waiting will not bring one.
+A pod is *stranded* if the plan has no node for it, and waiting will not bring one.
 """
 
 from collections.abc import Collection, Sequence
@@ -25,10 +25,7 @@ from agent.model.names import NodeName
 
 
 def nodes_leaving_pods_pending(cluster: ClusterState, drains: Sequence[Drain]) -> set[NodeName]:
-    """Return the nodes whose stranded pods are evicted. That applies to all stranded pods of a node, or to none.
-
-    The first attempt assumes that all drains evict at once. Only if no node passes it may a single node go first.
-    """
+    """Return the nodes whose stranded pods are evicted. That applies to all stranded pods of a node, or to none."""
     # A dead node (``skips_graceful_drain``) evicts its pods without this permission. A node whose data can still be
     # copied is not removed early.
     candidates = [
@@ -58,7 +55,7 @@ def _nodes_that_can_drain_together(
     nodes: set[NodeName] = set()
     for drain in candidates:
         is_ordered_by_user = drain.disruption.may_leave_pods_pending
-        is_exception = is_ordered_by_user or _frees_cap(cluster, drain, draining_nodes)
+        is_exception = is_ordered_by_user or _frees_cap_safely(cluster, drain, draining_nodes)
         if is_exception and not find_violated_pdb(cluster, stranded_pods(drain), stranded_by_pdb):
             nodes.add(drain.node.name)
     return nodes
@@ -70,32 +67,27 @@ def _node_to_free_cap_first(
     """Return one node to remove first when the draining nodes fill a cap together, or None.
 
     That happens when the user has ordered the removal of several nodes, or has deleted their NodePool, as in
-    renaming it. Removing one allows a launch, while the replicas on the other draining nodes keep serving. Unlike in
-    the first attempt, the user's order is not enough: the node must also free the cap.
+    renaming it. Removing one allows a launch, while the replicas on the other draining nodes keep serving. The
+    user's order is not enough here: the node must also free the cap.
     """
-    # Unlike in the first attempt, replicas on other draining nodes count, unless those nodes may be gone soon.
+    # Only one node goes, so the replicas on other draining nodes count, unless those nodes may be gone soon.
     nodes_that_cannot_wait = {
         drain.node.name for drain in drains if drain.disruption.skips_graceful_drain or drain.disruption.deadline
     }
     for drain in candidates:
         is_unwanted = drain.disruption.may_leave_pods_pending or drain.disruption.waits_after_pool_deletion
-        may_go_first = is_unwanted and _frees_cap(cluster, drain, nodes_that_cannot_wait)
+        may_go_first = is_unwanted and _frees_cap_safely(cluster, drain, nodes_that_cannot_wait)
         if may_go_first and not find_violated_pdb(cluster, stranded_pods(drain)):
             return drain.node.name
     return None
 
 
 def stranded_pods(drain: Drain) -> list[Pod]:
-    """Return the node's pods that have no target node, and will not get one by waiting."""
     return [pod for pod in drain.pods_to_move if pod.key in drain.placements.stranded]
 
 
-def _frees_cap(cluster: ClusterState, drain: Drain, unreliable_nodes: Collection[NodeName]) -> bool:
-    """Return whether terminating the node would get its stranded pods a new node, without an outage meanwhile.
-
-    Each of them must be stopped by a cap, and have a replica that serves on another node. Replicas on the
-    ``unreliable_nodes`` do not count.
-    """
+def _frees_cap_safely(cluster: ClusterState, drain: Drain, unreliable_nodes: Collection[NodeName]) -> bool:
+    """Return whether terminating the node would get its stranded pods a new node, without an outage meanwhile."""
     pods = stranded_pods(drain)
     if not pods:
         return False
@@ -105,15 +97,16 @@ def _frees_cap(cluster: ClusterState, drain: Drain, unreliable_nodes: Collection
     # The evicted pods would stay Pending for that long.
     if drain.finishing_pods or any(pod.released_from for pod in drain.pods_to_move):
         return False
+    return all(
+        pod.key in drain.placements.capped and _has_serving_replica(cluster, drain, pod, unreliable_nodes)
+        for pod in pods
+    )
 
-    for pod in pods:
-        if pod.key not in drain.placements.capped:
-            return False
-        other_replicas = (
-            replica
-            for replica in replicas_of(cluster, pod.owner_uid).pods
-            if replica.node_name != pod.node_name and replica.node_name not in unreliable_nodes
-        )
-        if not any(takes_requests_at(cluster, replica, drain.node) for replica in other_replicas):
-            return False
-    return True
+
+def _has_serving_replica(cluster: ClusterState, drain: Drain, pod: Pod, unreliable_nodes: Collection[NodeName]) -> bool:
+    """Return whether a replica of the pod serves on another node that is not one of the ``unreliable_nodes``."""
+    return any(
+        takes_requests_at(cluster, replica, drain.node)
+        for replica in replicas_of(cluster, pod.owner_uid).pods
+        if replica.node_name != pod.node_name and replica.node_name not in unreliable_nodes
+    )
