@@ -44,8 +44,9 @@ def clean_up_step(
 ) -> ReconcileResult:
     """Return the step once the instance is shutting down or gone: free its pods, remove the Node and the NodeClaim."""
     is_shutting_down = instance is not None and instance.state == "shutting-down"
-    # During the shutdown, wait until the kubelet stops reporting. Its pods may still run, and must not start twice.
-    if node is not None and (not is_shutting_down or node.ready == "Unknown"):
+    # During the shutdown, pods may run until the kubelet stops reporting. Freeing them sooner would start them twice.
+    pods_may_still_run = is_shutting_down and node is not None and node.ready != "Unknown"
+    if node is not None and not pods_may_still_run:
         step = _out_of_service_step(cluster, claim, node)
         if step is not None:
             return step
@@ -95,8 +96,8 @@ def _out_of_service_step(cluster: ClusterState, claim: NodeClaim, node: Node) ->
             "the out-of-service taint, so that Kubernetes releases them"
         )
         reason = Reason("InstanceGone", message)
-        taint_out_of_service = BeginTermination(reason, claim=object_ref(claim.meta), node=object_ref(node.meta))
-        return ReconcileResult((taint_out_of_service,))
+        # Given a ``node``, this action sets the taint.
+        return ReconcileResult((BeginTermination(reason, claim=object_ref(claim.meta), node=object_ref(node.meta)),))
     if not attachments:
         return None
 
@@ -116,7 +117,7 @@ def _delete_tolerant_pods(
     """Return deletions of the pods that tolerate the out-of-service taint, and could run elsewhere.
 
     They would remain for as long as the Node waits for its volumes. The EBS driver's controller is such a pod, and no
-    volume is detached until it runs again.
+    volume is detached until it runs again. A pod that arrived during the drain stays: its replacement would come back.
     """
     reason = Reason("InstanceGone", f"the instance of node {node.name} is gone")
     disruption = disruption_of(cluster, claim)
