@@ -103,9 +103,11 @@ def _closing_time_warning(snapshot: Snapshot, placements: Sequence[Placement], l
 
 
 class _Target(NamedTuple):
-    """The node on which a replica would run after the replacement."""
+    """A replica, and the node on which it would run after the replacement."""
 
-    name: str
+    pod: Pod
+    is_moving: bool
+    node_name: str
     node: Node
     """A blank one, without labels, if the node does not exist yet."""
     has_memory_taint: bool
@@ -120,24 +122,22 @@ def _pods_losing_spread(cluster: ClusterState, placements: Sequence[Placement]) 
     # Whether a node is full depends on what its pods use, which ``with_used_memory`` adds to their requests.
     tainted_nodes = nodes_tainted_during_moves(ClusterState.of(with_used_memory(cluster.snapshot)), placements)
     nodes = cluster.once(nodes_by_name)
-    planned_names = {placement.pod: _target_name(placement) for placement in placements}
+    target_name_by_pod = {placement.pod: _target_name(placement) for placement in placements}
     blank_node = Node(Meta(""))
 
     def target_of(pod: Pod) -> _Target:
-        name = planned_names.get(pod.key, str(pod.node_name))
-        return _Target(name, nodes.get(names.NodeName(name), blank_node), has_memory_taint=name in tainted_nodes)
+        name = target_name_by_pod.get(pod.key, str(pod.node_name))
+        node = nodes.get(names.NodeName(name), blank_node)
+        return _Target(pod, pod.key in target_name_by_pod, name, node, has_memory_taint=name in tainted_nodes)
 
     pod_keys: list[str] = []
     for replicas in replicas_of_each_workload(cluster):
         if len({pod.node_name for pod in replicas}) <= 1:
             continue
         targets = [target_of(pod) for pod in replicas]
-        likely_names = {
-            target.name
-            for pod, target in zip(replicas, targets, strict=True)
-            if pod.key not in planned_names or not _may_join_other_replicas(pod, target, targets)
-        }
-        if len(likely_names) == 1:
+        # A replica that joins another one adds no node of its own.
+        occupied_nodes = {target.node_name for target in targets if not _may_join_other_replicas(target, targets)}
+        if len(occupied_nodes) == 1:
             pod_keys.append(min(pod.key for pod in replicas))
     return tuple(sorted(pod_keys))
 
@@ -147,8 +147,9 @@ def _target_name(placement: Placement) -> str:
     return placement.node or placement.claim or f"launch {placement.launch}"
 
 
-def _may_join_other_replicas(pod: Pod, target: _Target, workload_targets: Iterable[_Target]) -> bool:
-    """Return whether the target's taint makes kube-scheduler prefer another replica's node for this moving pod."""
-    return target.has_memory_taint and any(
-        prefers_untainted(pod, target.node, other.node) for other in workload_targets if not other.has_memory_taint
-    )
+def _may_join_other_replicas(target: _Target, workload_targets: Iterable[_Target]) -> bool:
+    """Return whether the replica moves, and its target's taint makes kube-scheduler prefer another replica's node."""
+    if not target.is_moving or not target.has_memory_taint:
+        return False
+    untainted_nodes = (other.node for other in workload_targets if not other.has_memory_taint)
+    return any(prefers_untainted(target.pod, target.node, node) for node in untainted_nodes)
