@@ -94,17 +94,11 @@ def _advance_architecture(
     record = verdicts.with_real_node_starts(cycle.cluster, record, claims, recipe.base_image)
     images = image_expiry.usable_images(cycle.cluster, cycle.baking, recipe, record)
     record = _without_unusable_proven_image(cycle, record, images)
+    record, test = _advance_test(cycle, node_class, recipe, record, images)
 
-    test = None
-    if claim := _test_claim_without_result(cycle, node_class, recipe, record, images):
-        ended_record = _record_if_test_ended(cycle, recipe, record, claim)
-        test = ImageTest(claim.name, recipe.base_image.id, claim.tested_image, is_running=ended_record is None)
-        record = ended_record or record
-
-    # The test may have rejected one of the images, so they are listed again.
-    images = image_expiry.usable_images(cycle.cluster, cycle.baking, recipe, record)
-    proven = next((image for image in images if image.id == record.proven_image), None)
-    newest = images[0] if images else None
+    remaining = image_expiry.usable_images(cycle.cluster, cycle.baking, recipe, record)  # the test may reject one
+    proven = next((image for image in remaining if image.id == record.proven_image), None)
+    newest = remaining[0] if remaining else None
     return BakeProgress(recipe, record, newest_image=newest, proven_image=proven, test=test, create_image=create_image)
 
 
@@ -162,19 +156,25 @@ def _image_creation(cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecip
 
 
 def _without_unusable_proven_image(cycle: BakingCycle, record: BakeRecord, usable: list[BakedImage]) -> BakeRecord:
+    """Return the record, without its proven image if that is not among the ``usable`` ones or has expired."""
     is_unusable = cycle.has_ec2_listings and all(image.id != record.proven_image for image in usable)
-    # An image's age is known even while EC2 cannot be listed.
-    return replace(record, proven_image="") if is_unusable or is_expired(cycle, record.proven_image) else record
+    if is_unusable or is_expired(cycle, record.proven_image):  # its age is known even while EC2 cannot be listed
+        return replace(record, proven_image="")
+    return record
 
 
-def _test_claim_without_result(
+def _advance_test(
     cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe, record: BakeRecord, usable: list[BakedImage]
-) -> NodeClaim | None:
-    """Return the test node of the image that needs a test, unless there is none or the record has its result."""
+) -> tuple[BakeRecord, ImageTest | None]:
+    """Return the record, with the test's result if it has just ended, and the test if its node is still needed."""
     newest = usable[0] if usable else None
     image_id = verdicts.image_to_test(record, newest, recipe.base_image)
     claim = next((claim for claim in test_claims_of(cycle, node_class) if claim.tested_image == image_id), None)
-    return claim if claim is not None and claim.name != record.last_test_claim else None
+    if claim is None or claim.name == record.last_test_claim:
+        return record, None  # there is no test node, or the record already has its result
+    ended_record = _record_if_test_ended(cycle, recipe, record, claim)
+    test = ImageTest(claim.name, recipe.base_image.id, claim.tested_image, is_running=ended_record is None)
+    return ended_record or record, test
 
 
 def _record_if_test_ended(
