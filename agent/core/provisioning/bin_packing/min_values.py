@@ -3,7 +3,7 @@
 For example, a pool may require five instance types. The policy BestEffort lowers the minimum to what fits a node's
 first pod. So one pod always gets a node, but further pods may not reduce the choice below that.
 
-A *template* holds a NodePool's requirements. A *mask* is a set of offerings; see ``offering_masks``.
+A *template* holds a NodePool's requirements. A *mask* is a set of offerings, as bits, so 0 is the empty set.
 """
 
 from collections.abc import Sequence
@@ -30,7 +30,7 @@ class _TemplateMinValues(NamedTuple):
 class MinValues(msgspec.Struct, frozen=True):
     """The minValues of all templates of an index that have some."""
 
-    offerings: OfferingIndex
+    index: OfferingIndex
     templates: list[_TemplateMinValues]
     best_effort: bool
 
@@ -62,11 +62,12 @@ class MinValues(msgspec.Struct, frozen=True):
         self, candidates: OfferingMask, first_pod_mask: OfferingMask, minimums: Sequence[tuple[str, int]]
     ) -> OfferingMask:
         """Return a part of one template's ``candidates`` that one launch can list and that meets minValues, or 0."""
-        # EC2 may launch any listed type in any listed zone, even where a DaemonSet leaves too little for the pods.
-        # The first option keeps the cheapest offering, but may be limited to one zone. The second keeps all zones.
+        # A launch lists types and zones, and EC2 may pick any pair. But a zone's DaemonSets may leave a type too little
+        # for the pods. The first option keeps the cheapest offering, even if that leaves one zone. The second keeps
+        # only the types that fit in every zone.
         options = (
-            narrow_to_one_launch(self.offerings, candidates),
-            narrow_to_types_fitting_everywhere(self.offerings, candidates),
+            narrow_to_one_launch(self.index, candidates),
+            narrow_to_types_fitting_everywhere(self.index, candidates),
         )
         for option in options:
             if all(self._has_enough_values(option, first_pod_mask, key, minimum) for key, minimum in minimums):
@@ -76,11 +77,12 @@ class MinValues(msgspec.Struct, frozen=True):
     def _has_enough_values(self, mask: OfferingMask, first_pod_mask: OfferingMask, key: str, minimum: int) -> bool:
         """Return whether the offerings in ``mask`` have at least ``minimum`` distinct values of the label."""
         if self.best_effort:
-            minimum = min(minimum, len(self.offerings.label_values(first_pod_mask, key)))
-        return len(self.offerings.label_values(mask, key)) >= minimum
+            minimum = min(minimum, len(self.index.label_values(first_pod_mask, key)))
+        return len(self.index.label_values(mask, key)) >= minimum
 
 
 def meets_min_values(offerings: OfferingIndex, mask: OfferingMask, *, best_effort: bool) -> bool:
     """Return whether a launch for a single pod, which fits the offerings in ``mask``, can meet its pool's minValues."""
     min_values = MinValues.of(offerings, best_effort=best_effort)
-    return bool(min_values.narrow(mask, first_pod_mask=mask) if min_values else mask)
+    launchable = mask if min_values is None else min_values.narrow(mask, first_pod_mask=mask)
+    return launchable != 0
