@@ -28,21 +28,18 @@ def recent_launch_times(snapshot: Snapshot) -> tuple[datetime, ...]:
     an earlier daemon, and those whose response was lost. The NodeClaims lack those that have been deleted.
     """
     now = snapshot.now
-    from_process = [
-        launched_at for launched_at in snapshot.in_process_state.launch_times if now - launched_at < LAUNCH_RATE_WINDOW
-    ]
     from_claims = []
+    being_written = []  # NodeClaims without a UID, which the in-process state does not have yet
     for claim in snapshot.claims:
         created_at = claim.meta.created_at
-        # ``LaunchFactory`` sets this annotation on every launch, even on one without pods.
-        if names.LAUNCHED_FOR_PODS not in claim.meta.annotations or created_at is None:
-            continue
-        if created_at <= now and now - created_at < LAUNCH_RATE_WINDOW:
+        is_launch = names.LAUNCHED_FOR_PODS in claim.meta.annotations  # set even on a launch without pods
+        if is_launch and created_at is not None and created_at <= now and now - created_at < LAUNCH_RATE_WINDOW:
             from_claims.append(created_at)
-            # A NodeClaim without a UID is still being written, and is not in the in-process state yet.
             if not claim.uid:
-                from_process.append(created_at)
-    return tuple(from_claims if len(from_claims) > len(from_process) else from_process)
+                being_written.append(created_at)
+
+    from_process = [time for time in snapshot.in_process_state.launch_times if now - time < LAUNCH_RATE_WINDOW]
+    return tuple(max(from_process + being_written, from_claims, key=len))
 
 
 def stand_in_claims(cluster: ClusterState) -> Iterator[NodeClaim]:
