@@ -44,9 +44,7 @@ def require_met_preferences(cluster: ClusterState, pods: Iterable[Pod]) -> dict[
 
 
 def _has_preferences(pod: Pod) -> bool:
-    if pod.preferred_terms or pod.preferred_affinity or pod.preferred_anti_affinity:
-        return True
-    return any(not spread.hard for spread in pod.spread)
+    return bool(pod.preferred_terms or pod.preferred_affinity or pod.preferred_anti_affinity or _soft_spreads(pod))
 
 
 class _PreferenceChecker:
@@ -66,6 +64,15 @@ class _PreferenceChecker:
         self.pod_counts = self._count_running_pods(self._register_selectors(pods_with_preferences))
         self._domains_cache: dict[str, frozenset[str]] = {}
 
+    def _register_selectors(self, pods: Iterable[Pod]) -> dict[int, set[str]]:
+        """Register the selectors of the pods' preferences, and return the topology keys that each is used with."""
+        keys_by_selector: defaultdict[int, set[str]] = defaultdict(set)
+        for pod in pods:
+            terms: list[_Term] = [*pod.preferred_affinity, *pod.preferred_anti_affinity, *_soft_spreads(pod)]
+            for term in terms:
+                keys_by_selector[self._selector_number(pod, term)].add(normalize_label_key(term.topology_key))
+        return keys_by_selector
+
     def _count_running_pods(self, keys_by_selector: Mapping[int, set[str]]) -> _PodCounts:
         pod_counts: _PodCounts = defaultdict(Counter)
         if not keys_by_selector:
@@ -84,42 +91,34 @@ class _PreferenceChecker:
     def changed_fields(self, pod: Pod) -> dict[str, object]:
         """Return new values for the pod's fields, in which met preferences are required and the others are dropped."""
         node_labels = self.labels_by_node.get(pod.node_name or "", {})
-        node_affinity = _node_affinity_with_met_preferences(pod, node_labels)
+        return {
+            "affinity_terms": _node_affinity_with_met_preferences(pod, node_labels),
+            "affinity": pod.affinity or self._best_met_affinity(pod, node_labels),
+            "anti_affinity": (*pod.anti_affinity, *self._met_anti_affinity(pod, node_labels)),
+            "spread": self._hard_and_met_spreads(pod, node_labels),
+            "preferred_terms": (),
+            "preferred_affinity": (),
+            "preferred_anti_affinity": (),
+        }
 
-        met_affinity = []
+    def _best_met_affinity(self, pod: Pod, node_labels: _Labels) -> tuple[PodAffinityTerm, ...]:
+        """Return at most one term, for a pod without required ones: several would all have to select the same pod."""
         for term in sorted(pod.preferred_affinity, key=attrgetter("weight"), reverse=True):
-            if self._count_neighbors(pod, term, node_labels):
-                met_affinity.append(_as_required(term))
-        met_anti_affinity = []
-        for term in pod.preferred_anti_affinity:
-            if self._count_neighbors(pod, term, node_labels) == 0:  # a node without the key does not meet it
-                met_anti_affinity.append(_as_required(term))
+            if self._count_neighbors(pod, term, node_labels) not in {None, 0}:
+                return (_as_required(term),)
+        return ()
+
+    def _met_anti_affinity(self, pod: Pod, node_labels: _Labels) -> list[PodAffinityTerm]:
+        """Return the terms that match no neighbor. A node without a term's topology key does not meet it."""
+        terms = pod.preferred_anti_affinity
+        return [_as_required(term) for term in terms if self._count_neighbors(pod, term, node_labels) == 0]
+
+    def _hard_and_met_spreads(self, pod: Pod, node_labels: _Labels) -> tuple[TopologySpread, ...]:
         spreads = [spread for spread in pod.spread if spread.hard]
         for spread in _soft_spreads(pod):
             if self._is_within_max_skew(pod, spread, node_labels):
                 spreads.append(msgspec.structs.replace(spread, hard=True))
-
-        # Several required affinity terms must all select the same pod, whereas each preferred term has its own pods.
-        # So only the met term of the highest weight becomes required, and only if the pod has no required term yet.
-        affinity = pod.affinity or tuple(met_affinity[:1])
-        return {
-            "affinity_terms": node_affinity,
-            "preferred_terms": (),
-            "affinity": affinity,
-            "anti_affinity": (*pod.anti_affinity, *met_anti_affinity),
-            "preferred_affinity": (),
-            "preferred_anti_affinity": (),
-            "spread": tuple(spreads),
-        }
-
-    def _register_selectors(self, pods: Iterable[Pod]) -> dict[int, set[str]]:
-        """Register the selectors of the pods' preferences, and return the topology keys that each is used with."""
-        keys_by_selector: defaultdict[int, set[str]] = defaultdict(set)
-        for pod in pods:
-            terms: list[_Term] = [*pod.preferred_affinity, *pod.preferred_anti_affinity, *_soft_spreads(pod)]
-            for term in terms:
-                keys_by_selector[self._selector_number(pod, term)].add(normalize_label_key(term.topology_key))
-        return keys_by_selector
+        return tuple(spreads)
 
     def _count_neighbors(self, pod: Pod, term: PodAffinityTerm, node_labels: _Labels) -> int | None:
         """Return how many other pods in the pod's domain match the term, or None if its node lacks the topology key."""
