@@ -1,8 +1,9 @@
 """Lists the actions of a decision's steps in order, and adds those that follow from them, such as cordons.
 
-The daemon starts only one action per object at a time, so of two for the same object, the earlier one wins. Statuses
-come last, because nothing waits for them. Where an action must wait for another, as a replacement's launch does for the
-disruption, ``daemon.act.action_order`` sees to that.
+The daemon starts only one action per object at a time, so of two for the same object, the one that it submits first
+wins. That is usually the earlier one here. But ``daemon.act.action_order`` moves some actions to the front, such as
+uncordons of new nodes and disruptions that wait for replacements, and makes a replacement's launch wait for the
+disruption. Statuses come last, because nothing waits for them.
 
 Each part runs behind the ``barrier``. If a ``guard`` block raises, it adds no actions. If the function of a ``run``
 raises, the result is the fallback value: the second argument.
