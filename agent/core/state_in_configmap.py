@@ -7,8 +7,8 @@ in ``_is_worth_writing`` and in ``plan_state_write``. The workloads' peak memory
 
 A write takes time and can fail, so a change passes through three steps:
 
-1. Each decision computes ``Plan.stored``. It sets ``InProcessState.state_being_stored`` to that same value if a write
-   is needed, and otherwise to None. So the first decision that sees the change in the ConfigMap clears it.
+1. Each decision computes ``Plan.stored``, and puts the result of ``state_to_write`` in ``state_being_stored``. So the
+   first decision that sees the change in the ConfigMap clears that field.
 2. The daemon calls ``plan_state_write`` for each plan, and carries out the action that it returns.
 3. Until the ConfigMap shows the change, ``with_unwritten_state`` lets later decisions see it anyway.
 """
@@ -30,9 +30,6 @@ from agent.model.reasons import Reason
 STORED_STATE_BUSY_NAME: Final = "holds"
 """The name under which the stored state appears in ``Snapshot.busy`` while it is being written."""
 
-_KEEP_STORED_PEAKS: Final = ""
-_CLEAR_STORED_PEAKS: Final = "{}"
-
 
 def with_unwritten_state(snapshot: Snapshot) -> Snapshot:
     """Return the snapshot with the latest stored state, even if that has not reached the ConfigMap yet."""
@@ -53,8 +50,7 @@ def must_store_orphans_first(snapshot: Snapshot, desired: StoredState) -> bool:
     last_attempt = snapshot.in_process_state.state_being_stored  # what the previous plan asked the daemon to write
     if last_attempt is None or not new_orphans.issubset(last_attempt.orphans_awaiting_user):
         return True  # No write has included them yet.
-    is_write_in_progress = STORED_STATE_BUSY_NAME in snapshot.busy
-    return is_write_in_progress
+    return STORED_STATE_BUSY_NAME in snapshot.busy  # That write is still in progress.
 
 
 def state_to_write(in_configmap: StoredState, desired: StoredState) -> StoredState | None:
@@ -99,9 +95,9 @@ def plan_state_write(plan: Plan) -> tuple[WriteHolds, ...]:
     if plan.in_process_state.state_being_stored is None and not plan.in_process_state.is_peak_memory_unwritten:
         return ()
 
-    peaks = _KEEP_STORED_PEAKS
+    peaks = ""  # Unlike in the other fields, this keeps the stored value.
     if plan.in_process_state.is_peak_memory_unwritten:
-        peaks = _to_json(peaks_to_store(plan.in_process_state.peak_memory)) or _CLEAR_STORED_PEAKS
+        peaks = msgspec.json.encode(peaks_to_store(plan.in_process_state.peak_memory)).decode()
     action = WriteHolds(
         reason=Reason("StatusChanged", "the stored back-offs or pending decisions have changed"),
         instances=plan.stored.orphans_awaiting_user,
@@ -115,5 +111,5 @@ def plan_state_write(plan: Plan) -> tuple[WriteHolds, ...]:
 
 
 def _to_json(entries: Collection[object]) -> str:
-    """Return the entries as JSON, or "" if there are none. For all but the peaks, "" clears the stored value."""
+    """Return the entries as JSON, or "" if there are none, which clears the stored value."""
     return msgspec.json.encode(entries).decode() if entries else ""
