@@ -9,7 +9,7 @@ primary's node. If the PDB then allows the eviction, the node is disrupted like 
 a back-off prevents another attempt for hours.
 
 An attempt's only state is the node's cordon annotation, with its reason and time. ``lifecycle.cordoning`` writes that
-from the requests made here, and lifts a cordon for which there is no request. So each cycle must renew the request.
+from the requests made here, and lifts a cordon for which there is no request. So each cycle renews it with UNCHANGED.
 """
 
 from collections import Counter, defaultdict
@@ -71,9 +71,9 @@ def plan_switchovers(plan: DisruptionPlanBuilder, blocked: Sequence[BlockedNode]
     attempts = list(find_attempts(plan.cluster))
     for attempt in attempts:
         match outcome_of(plan, attempt):
-            case Untouched():
+            case Untouched():  # The node is being disrupted, or an action on it is in progress.
                 cordon_requests[attempt.node.name] = UNCHANGED
-            case Waiting(times_out_at, standby_evictions):
+            case Waiting(times_out_at, standby_evictions):  # The operator still has time.
                 cordon_requests[attempt.node.name] = UNCHANGED
                 evictions += standby_evictions
                 recheck_times.append(times_out_at)
@@ -92,21 +92,17 @@ def _new_cordons(
 ) -> dict[str, CordonRequest]:
     """Return the requests that cordon further nodes, by node name, as far as the disruption budgets allow."""
     cluster = plan.cluster
+    # The budgets do not count a cordon as a disruption. Each may lead to one, so they are counted here.
     cordoned_per_pool = Counter(attempt.claim.pool for attempt in attempts)
     nodes_with_pods = {c.node.name for c in plan.candidates if c.pods}
     is_switchover_ongoing = any(attempt.node.name in nodes_with_pods for attempt in attempts)
 
-    def lacks_ec2_deadline(entry: tuple[Candidate, ReasonCode]) -> bool:
-        _, reason = entry
-        return policy_of(reason).ec2_deadline is None
-
     cordon_requests: dict[str, CordonRequest] = {}
-    # Nodes with an EC2 deadline sort first, so the limits below go to them.
-    for candidate, reason in sorted(_nodes_blocked_by_operators(plan, blocked), key=lacks_ec2_deadline):
+    for candidate, reason in sorted(_nodes_blocked_by_operators(plan, blocked), key=_ec2_deadlines_first):
         # An operator needs an uncordoned node to switch over to, so only one node with pods is cordoned at a time.
         if candidate.pods and (is_switchover_ongoing or _has_eviction_under_way(cluster, candidate)):
             continue
-        allowed_count, _ = plan.budgets.allowed(candidate.pool, reason)
+        allowed_count = plan.budgets.allowed(candidate.pool, reason).nodes
         # A reason without a `budget_reason`, such as expiration, ignores the budgets.
         if policy_of(reason).budget_reason and cordoned_per_pool[candidate.pool.name] >= allowed_count:
             continue
@@ -115,6 +111,11 @@ def _new_cordons(
             is_switchover_ongoing = True
         cordon_requests[candidate.node.name] = _cordon_request(cluster, candidate, reason)
     return cordon_requests
+
+
+def _ec2_deadlines_first(entry: tuple[Candidate, ReasonCode]) -> bool:
+    _, reason = entry
+    return policy_of(reason).ec2_deadline is None
 
 
 def _nodes_blocked_by_operators(
@@ -130,18 +131,17 @@ def _nodes_blocked_by_operators(
         if candidate.node.unschedulable or cordon_reason_of(candidate.node, candidate.claim):
             continue
         for reason in reasons_by_node[candidate.node.name]:
-            # Only the consolidation search knows whether a node with pods is worth removing. `finishing` has those that
-            # are, once their running pods have finished.
-            if (
-                policy_of(reason).is_consolidation
-                and candidate.pods
-                and candidate.claim.name not in plan.findings.consolidation.finishing
-            ):
+            if policy_of(reason).is_consolidation and not _is_worth_consolidating(plan, candidate):
                 continue
             blockers = list(find_blockers(cluster, candidate, reason))
             if blockers and all(should_try_switchover(cluster, candidate, blocker, reason) for blocker in blockers):
                 yield candidate, reason
                 break
+
+
+def _is_worth_consolidating(plan: DisruptionPlanBuilder, candidate: Candidate) -> bool:
+    """Return whether the node is empty, or consolidation's search would remove it once its pods have finished."""
+    return not candidate.pods or candidate.claim.name in plan.findings.consolidation.finishing
 
 
 def _has_eviction_under_way(cluster: ClusterState, candidate: Candidate) -> bool:
