@@ -14,7 +14,7 @@ Only copies of the pods are changed. In this module, "claim" always means Resour
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 
 from msgspec.structs import replace
@@ -62,23 +62,14 @@ class ResourceClaimTranslator:
         """
         pods: dict[PodKey, Pod] = {}
         in_use_by_node: dict[NodeName, Resources] = defaultdict(Resources)
-        all_claims = list(self._pod_claims.by_pod.values())
-        for indexes in _connected_groups([self._shared_claims_of(claims) for claims in all_claims]):
-            # Most groups are a single pod. The first is the leader, which is bound only if all the others are.
-            group = sorted((all_claims[index] for index in indexes), key=_unbound_pods_first)
+        for group in self._groups():
             demand = self._register_group(group)
-            leader, *followers = _colocate(
-                [_as_supported_with_terms(claims.pod, claims.node_terms) for claims in group]
-            )
+            members = [_as_supported_with_terms(claims.pod, claims.node_terms) for claims in group]
+            leader, *followers = _colocate(members)
             pods[leader.key] = _with_demand(leader, demand)
             for follower in followers:
                 pods[follower.key] = replace(follower, device_failure=demand.unschedulable_reason)
-
-            if leader.node_name is None:
-                continue
-            # A bound pod whose claims are not allocated yet still needs free devices, so it adds nothing here.
-            # An unsatisfiable demand counts as in use, or the pod would not fit on its own node.
-            if demand.unschedulable_reason or all(claims.is_allocated for claims in group):
+            if leader.node_name is not None and _counts_as_in_use(demand, group):
                 in_use_by_node[leader.node_name] += demand.requests
         return pods, in_use_by_node
 
@@ -87,6 +78,12 @@ class ResourceClaimTranslator:
         claims = self._pod_claims.look_up(pod)
         demand = self._register_group([claims])
         return _with_demand(_as_supported_with_terms(pod, claims.node_terms), demand), demand
+
+    def _groups(self) -> Iterator[list[PodClaims]]:
+        """Yield the groups, most of which are a single pod. The leader comes first, and is bound only if all are."""
+        all_claims = list(self._pod_claims.by_pod.values())
+        for indexes in _connected_groups([self._shared_claims_of(claims) for claims in all_claims]):
+            yield sorted((all_claims[index] for index in indexes), key=_unbound_pods_first)
 
     def _shared_claims_of(self, claims: PodClaims) -> list[_SharedClaim]:
         """Return the claims that may tie the pod to others. Empty unless it is pending or could be rescheduled."""
@@ -107,11 +104,8 @@ class ResourceClaimTranslator:
                 return unsatisfiable_demand(claims.error)
             specs_by_key |= claims.to_allocate
         demand = self._registry.register(tuple(specs_by_key.values()))
-
-        for claims in group:
-            if claims.no_launch_reason:
-                demand = replace(demand, unschedulable_reason=claims.no_launch_reason)
-                break
+        if no_launch_reasons := [claims.no_launch_reason for claims in group if claims.no_launch_reason]:
+            demand = replace(demand, unschedulable_reason=no_launch_reasons[0])
 
         # Requesting a paused resource keeps the pods away from the new nodes of the NodePool that has paused it.
         pause_resources = (pause_resource_for(claims.specs) for claims in group)
@@ -122,6 +116,14 @@ class ResourceClaimTranslator:
 
 def _unbound_pods_first(claims: PodClaims) -> tuple[bool, PodKey]:
     return claims.pod.node_name is not None, claims.pod.key
+
+
+def _counts_as_in_use(demand: DeviceDemand, group: Iterable[PodClaims]) -> bool:
+    """Return whether a bound group's requests count as in use on its node, and so need no free devices there.
+
+    An unsatisfiable demand does, or the pod would not fit on its own node.
+    """
+    return bool(demand.unschedulable_reason) or all(claims.is_allocated for claims in group)
 
 
 def _with_demand(pod: Pod, demand: DeviceDemand) -> Pod:
@@ -139,9 +141,7 @@ def _connected_groups[Key](keys_per_item: Sequence[Collection[Key]]) -> Iterable
         groups[index] = [index]
         linked_groups = {group_by_key.get(key, index) for key in keys}
         oldest_group, *other_groups = sorted(linked_groups | {index})
-        joining_members: list[int] = []
-        for group in other_groups:
-            joining_members += groups.pop(group)
+        joining_members = [member for group in other_groups for member in groups.pop(group)]
         groups[oldest_group] += joining_members
         for member in (index, *joining_members):
             for key in keys_per_item[member]:
