@@ -78,7 +78,7 @@ class NodeFiller(msgspec.Struct, frozen=True):
         ``target_shares`` holds the target of each resource, as a fraction of the node's capacity.
         """
         node = NodeBeingFilled(self.problem, node_type.offering_bit, node_type.capacity)
-        if not self._add_first_unit(node, first_demand, frozenset()):
+        if not self._add_with_affinity(node, first_demand, frozenset()):
             return None
         self._add_one_per_node_unit(node)
         targets = scaled(node_type.capacity, target_shares)
@@ -95,17 +95,17 @@ class NodeFiller(msgspec.Struct, frozen=True):
         open_dimensions = [dimension for dimension, queue in enumerate(self.queues) if queue.demand_indexes]
         while open_dimensions:
             progress = scaled(node.used, progress_per_amount)
-            lagging = min(open_dimensions, key=progress.__getitem__)  # the one with the least progress
+            lagging = min(open_dimensions, key=progress.__getitem__)  # the dimension with the least progress
             position = self._next_fitting_position(node, lagging, queue_positions[lagging])
             if position is None:
                 open_dimensions.remove(lagging)
                 continue
-            index = self.queues[lagging].demand_indexes[position]
+            demand_index = self.queues[lagging].demand_indexes[position]
 
-            next_progress = min([progress[other] for other in open_dimensions if other != lagging], default=1.0)
-            progress_per_unit = self.problem.demands[index].requests[lagging] * progress_per_amount[lagging]
-            wanted_units = _units_to_overtake(progress[lagging], next_progress, progress_per_unit)
-            added_units = node.add(index, min(wanted_units, self._available_units(node, index)))
+            runner_up = min([progress[other] for other in open_dimensions if other != lagging], default=1.0)
+            gain_per_unit = self.problem.demands[demand_index].requests[lagging] * progress_per_amount[lagging]
+            wanted_units = _units_to_overtake(progress[lagging], runner_up, gain_per_unit)
+            added_units = node.add(demand_index, min(wanted_units, self._available_units(node, demand_index)))
 
             # A demand that was accepted is tried again. One that was rejected, as for its labels, is skipped.
             queue_positions[lagging] = position if added_units else position + 1
@@ -119,11 +119,11 @@ class NodeFiller(msgspec.Struct, frozen=True):
         Each such unit that is left behind needs a further node later.
         """
         for index in self.one_per_node_demands:
-            if self._available_units(node, index) > 0 and _fits(self.problem.demands[index].requests, node.free):
+            if self._available_units(node, index) > 0 and all(map(le, self.problem.demands[index].requests, node.free)):
                 node.add(index, 1)  # if a constraint rejects it, the node goes without one
                 return
 
-    def _add_first_unit(self, node: NodeBeingFilled, demand_index: int, in_progress: frozenset[int]) -> bool:
+    def _add_with_affinity(self, node: NodeBeingFilled, demand_index: int, in_progress: frozenset[int]) -> bool:
         """Add one unit of the demand, after the pods that its affinity requires. Return whether that succeeded.
 
         ``in_progress`` holds the demands that outer calls are adding. It prevents endless recursion on mutual affinity.
@@ -143,7 +143,7 @@ class NodeFiller(msgspec.Struct, frozen=True):
         for index, demand in enumerate(self.problem.demands):
             if selector not in demand.host_rule.matching_selectors or index in in_progress:
                 continue
-            if self._available_units(node, index) > 0 and self._add_first_unit(node, index, in_progress):
+            if self._available_units(node, index) > 0 and self._add_with_affinity(node, index, in_progress):
                 return True
         return False
 
@@ -155,7 +155,7 @@ class NodeFiller(msgspec.Struct, frozen=True):
         while start < len(queue.demand_indexes):
             block = start // _BLOCK_SIZE
             block_end = (block + 1) * _BLOCK_SIZE
-            if all(map(le, queue.block_minimums[block], node.free)):  # ``_fits``, inline for speed
+            if all(map(le, queue.block_minimums[block], node.free)):
                 offset = self._first_fitting_offset(node, queue.demand_indexes[start:block_end])
                 if offset is not None:
                     return start + offset
@@ -180,14 +180,10 @@ def scaled(amounts: ResourceVector, factors: Sequence[float]) -> list[float]:
     return list(map(mul, amounts, factors))
 
 
-def _fits(requests: ResourceVector, free: ResourceVector) -> bool:
-    return all(map(le, requests, free))
-
-
-def _units_to_overtake(progress: float, next_progress: float, progress_per_unit: float) -> int:
-    """Return how many units take a lagging resource a little past the next one.
+def _units_to_overtake(progress: float, runner_up: float, gain_per_unit: float) -> int:
+    """Return how many units take a lagging resource a little past the ``runner_up``, the next lowest progress.
 
     At a progress of 0.2 against 0.6, the gap is 0.4 + 0.1 * 0.8 = 0.48. If a unit adds 0.1, five are needed.
     """
-    gap = next_progress - progress + _MAX_LEAD * max(0.0, 1.0 - progress)
-    return 1 + max(0, int(gap / (progress_per_unit or 1.0)))
+    gap = runner_up - progress + _MAX_LEAD * max(0.0, 1.0 - progress)
+    return 1 + max(0, int(gap / (gain_per_unit or 1.0)))
