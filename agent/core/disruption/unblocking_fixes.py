@@ -8,6 +8,8 @@ user can make. A *fix* is a tuple of edits that help only together. Some example
     that, and no other replica or probe    (RELAX_PDB, ADD_PROBE), ..., (RELAX_PDB, ALLOW_DOWNTIME)
     hostPath data                          (COPY_DIRECTORY_OR_MARK_DISPOSABLE,)
     that, and no other replica             (MARK_DISPOSABLE, ...), (COPY_DIRECTORY_OR_MARK_DISPOSABLE, ALLOW_DOWNTIME)
+
+MARK_DISPOSABLE accepts the loss of the data. The COPY edits let the user move it to a network volume instead.
 """
 
 from collections.abc import Iterable
@@ -50,25 +52,24 @@ def fixes_that_unblock(cluster: ClusterState, pod: Pod, pool: NodePool, reason: 
     if is_forbidden_by_pool(pool, reason):
         return []
     is_consolidation = policy_of(reason).is_consolidation
-    causes = list(blocking_causes_of(cluster, pod, pool, reason))
+    causes_with_rules = list(blocking_causes_of(cluster, pod, pool, reason))
 
     # Only a single replica has a choice of fixes. Every other cause has one, which all alternatives must include.
-    other_causes = [cause for cause, rule in causes if not rule.protects_single_replica]
+    other_causes = [cause for cause, rule in causes_with_rules if not rule.protects_single_replica]
     required = _required_edits(cluster, pod, other_causes, is_consolidation=is_consolidation)
     if required is None:
         return []
-    blocks_as_single_replica = any(rule.protects_single_replica for _, rule in causes)
+    blocks_as_single_replica = any(rule.protects_single_replica for _, rule in causes_with_rules)
     choices = _single_replica_choices(cluster, pod, pool, required) if blocks_as_single_replica else [_NOTHING_TO_EDIT]
     fixes = [_without_duplicates(required + choice) for choice in choices]
 
-    has_host_path_data = SuggestedEdit.MARK_DISPOSABLE in required
-    if not has_host_path_data:
-        return fixes
+    if SuggestedEdit.MARK_DISPOSABLE not in required:
+        return fixes  # it has no hostPath data
     fix_keeping_data = _with_option_to_copy_data(pod, required)
-    if is_consolidation and _keeping_data_needs_downtime(cluster, pod, pool):
-        fixes_losing_data = [fix for fix in fixes if SuggestedEdit.ALLOW_DOWNTIME not in fix]
-        return [*fixes_losing_data, (*fix_keeping_data, SuggestedEdit.ALLOW_DOWNTIME)]
-    return [fix_keeping_data]
+    if not is_consolidation or not _keeping_data_needs_downtime(cluster, pod, pool):
+        return [fix_keeping_data]  # it does not block as a single replica, so ``required`` is its only fix
+    fixes_losing_data = [fix for fix in fixes if SuggestedEdit.ALLOW_DOWNTIME not in fix]
+    return [*fixes_losing_data, (*fix_keeping_data, SuggestedEdit.ALLOW_DOWNTIME)]
 
 
 def _required_edits(
