@@ -7,11 +7,8 @@ Normally that happens at once, while its pods move. Four waits can delay it, and
 3. The node is a group's last target. Ends when the group has another, or none can come and the removal is forced.
 4. Load balancers do not use the nodes that take over yet. Ends by a timer (``new_targets``).
 
-If the drain has a deadline, it limits them::
-
-    began_at ------------------- exclude_by ------------------- deadline
-                                 ends 1 and 2, and 4            ends 3 and 4
-                                 if any worker can take over
+A drain's deadline ends every wait. Waits 1 and 2 end earlier, at ``exclude_by``, so that load balancers have time to
+react. Wait 4 ends by then too, unless they use no other worker yet.
 
 Local pods may in turn wait for the exclusion (``local_pods``), but only for wait 4's timer, which runs without them.
 A blocker's ``next_at`` says when to check again, and its ``overdue_at`` when to warn the user.
@@ -141,8 +138,7 @@ def _last_target_blocker(cluster: ClusterState, drain: Drain) -> DrainBlocker | 
 def _gives_up_waiting_for_target(cluster: ClusterState, drain: Drain) -> bool:
     """Return whether the node has to go even without a successor, and no other node is about to become a target."""
     is_ordered_by_user = drain.disruption.may_leave_pods_pending  # the flag is set when the user demands a removal
-    # A deleted NodePool's drain normally waits for capacity. It evicts pods that have no other node only if this node
-    # keeps its own replacement from launching (maxNodes, maxPricePerHour).
+    # A deleted pool's drain evicts pods that fit nowhere only if this node keeps its replacement from launching.
     blocks_own_replacement = drain.disruption.waits_after_pool_deletion and drain.evicts_stranded_pods
     another_target_may_come = _awaits_new_node(cluster, drain) or cluster.once(_has_usable_or_starting_claim)
     return (is_ordered_by_user or blocks_own_replacement) and not another_target_may_come
@@ -150,18 +146,18 @@ def _gives_up_waiting_for_target(cluster: ClusterState, drain: Drain) -> bool:
 
 def _new_target_wait(cluster: ClusterState, drain: Drain, exclude_by: datetime | None) -> ExclusionWait | None:
     """Wait 4: load balancers need time to find the nodes that take over."""
+    takeover_at = takeover_expected_at(cluster, drain)
+    # While no other worker is in service, no timer runs. Then wait only if one is needed for this node's pods.
+    must_wait = _awaits_new_node(cluster, drain) if takeover_at is None else cluster.snapshot.now < takeover_at
+    if not must_wait:
+        return None
+
     message = "it stays in its load balancers until they start to send requests to the nodes that replace it"
     deadline = drain.disruption.deadline
-    takeover_at = takeover_expected_at(cluster, drain)
-    if takeover_at is None:
-        # No other worker is in service, so no timer runs yet. Wait only if one is needed for this node's pods.
-        return ExclusionWait(DrainBlocker(message, next_at=deadline)) if _awaits_new_node(cluster, drain) else None
-    if cluster.snapshot.now >= takeover_at:
-        return None
-    if deadline is not None and takeover_at >= deadline:
+    if takeover_at is None or (deadline is not None and takeover_at >= deadline):
         return ExclusionWait(DrainBlocker(message, next_at=deadline))
-    # ``takeover_expected_at`` stops waiting for late replacements one reaction time before the deadline. That is
-    # ``exclude_by``, except in a short drain.
+    # The timer gives up on late replacements one reaction time before the deadline, which is normally ``exclude_by``.
+    # In a short drain it is earlier, and local pods wait for it as for a takeover.
     is_cut_short = takeover_at == exclude_by
     return ExclusionWait(DrainBlocker(message, next_at=takeover_at), holds_local_pods=not is_cut_short)
 
