@@ -28,8 +28,9 @@ _TOO_MANY_DEVICES_ADVICE: Final = (
     "would exceed that on the largest instance types; use one ResourceClaim for each DeviceClass, or allow other "
     "types that have such devices"
 )
-_USABLE_BYTES_PER_GB: Final = 10**9 * (100 - FILE_SYSTEM_PERCENT) // 100 * 9 // 10
-"""The bytes per GB of local disk left for pods, after the file system and kubelet's 10% eviction threshold."""
+_BYTES_PER_GB_AFTER_FILE_SYSTEM: Final = 10**9 * (100 - FILE_SYSTEM_PERCENT) // 100
+_USABLE_BYTES_PER_GB: Final = _BYTES_PER_GB_AFTER_FILE_SYSTEM * 90 // 100
+"""The bytes per GB of local disk that pods can use. The kubelet evicts them once less than 10% is free."""
 _MIB: Final = 1 << 20
 _GIB: Final = 1 << 30
 
@@ -42,24 +43,26 @@ def advice_for_request(
     For example: "these types have at most 1: request less, or allow larger types".
     """
     resource = offerings.resources[resource_index]
-    amount = offerings.to_vector(group.requests)[resource_index]
+    requested = offerings.to_vector(group.requests)[resource_index]
     class_offerings = ClassOfferings.of(offerings, pool)
-    pool_requirement = class_offerings.requirement_against_request(resource_index, amount)
+    pool_requirement = class_offerings.requirement_against_request(resource_index, requested)
 
-    maximum = _describe_max_free(offerings, remaining, resource_index, group)
-    if resource == MEMORY and (short_type := _type_short_due_to_reserve(offerings, remaining, resource_index, amount)):
-        # Even if nothing is free, such a type does have memory, so the resource is not missing.
-        maximum += f", since {describe_reserved_memory(short_type)}"
-    elif offerings.max_free_capacity(remaining, resource_index) == 0:
+    # A type whose reserve takes up all its memory has none free, but does not lack the resource.
+    short_type = None
+    if resource == MEMORY:
+        short_type = _type_short_due_to_reserve(offerings, remaining, resource_index, requested)
+    if short_type is None and offerings.max_free_capacity(remaining, resource_index) == 0:
         return _advice_for_missing_resource(class_offerings, resource_index, pool_requirement)
 
+    limit_text = f"at most {_describe_max_free(offerings, remaining, resource_index, group)}"
+    if short_type is not None:
+        limit_text += f", since {describe_reserved_memory(short_type)}"
     if pool_requirement is not None:
-        return _advice_to_relax_pool(pool_requirement, f"at most {maximum}")
+        return _advice_to_relax_pool(pool_requirement, limit_text)
+    alternative = "allow larger types"
     if resource == EPHEMERAL_STORAGE:
-        alternative = _advice_for_storage(offerings, pool, remaining, amount)
-    else:
-        alternative = "allow larger types"
-    return f"these types have at most {maximum}: request less, or {alternative}"
+        alternative = _advice_for_storage(offerings, pool, remaining, requested)
+    return f"these types have {limit_text}: request less, or {alternative}"
 
 
 def advice_for_request_conflict(
@@ -75,10 +78,10 @@ def advice_for_request_conflict(
     if kind is DeviceResource.ALLOCATION:
         return f"types with {other.text} have no such devices: change the pod's ResourceClaim, or allow other types"
 
-    maximum = _describe_max_free(offerings, other.mask, resource_index, group)
+    max_free_text = _describe_max_free(offerings, other.mask, resource_index, group)
     is_required_by_volume = bool(describe_volume(group, other.key))  # then the pod has no such constraint to remove
     alternative = "" if is_required_by_volume else f", or remove {other.text}"
-    return f"types with {other.text} have at most {maximum}: request less{alternative}"
+    return f"types with {other.text} have at most {max_free_text}: request less{alternative}"
 
 
 def _advice_for_missing_resource(
@@ -135,8 +138,7 @@ def _type_short_due_to_reserve(
     """
     max_free_bytes = offerings.max_free_capacity(remaining, memory_index)
     largest_mask = offerings.mask_fitting(offerings.to_vector(Resources(memory_bytes=max_free_bytes))) & remaining
-    cheapest_bit = lowest_bit(largest_mask)
-    instance_type = offerings.by_price[cheapest_bit].type
+    instance_type = offerings.by_price[lowest_bit(largest_mask)].type  # the cheapest of them
     missing_bytes = requested_bytes - max_free_bytes
     is_due_to_reserve = instance_type.overhead.memory_bytes >= max(missing_bytes, SYSTEM_MEMORY_MIB * _MIB)
     return instance_type if is_due_to_reserve else None
