@@ -14,6 +14,7 @@ An overlay's ``faults`` are its error messages. An overlay with any has no effec
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import product
 from typing import Final
 
 import msgspec
@@ -118,14 +119,10 @@ def _without_transition_times(conditions: Iterable[Condition]) -> set[Condition]
 class _Targets(msgspec.Struct, frozen=True):
     """The prices and resources that one overlay would set."""
 
-    prices: tuple[_PriceKey, ...]
-    resources: tuple[_ResourceKey, ...]
-
-
-class _PartialClassError(msgspec.Struct, frozen=True):
-    """An overlay changes a capacity for only some of the pools of a class."""
-
-    message: str
+    prices: Sequence[_PriceKey] = ()
+    resources: Sequence[_ResourceKey] = ()
+    fault: str = ""
+    """Why the overlay is rejected, or "" if it is not."""
 
 
 class _OverlayResolver(msgspec.Struct):
@@ -133,8 +130,8 @@ class _OverlayResolver(msgspec.Struct):
 
     types_by_class: _TypesByClass
     pool_labels_by_class: dict[ClassName, _LabelsByPool]
-    _overlay_by_price: dict[_PriceKey, NodeOverlay] = {}
-    _overlay_by_resource: dict[_ResourceKey, NodeOverlay] = {}
+    _overlay_by_price: dict[_PriceKey, NodeOverlay] = msgspec.field(default_factory=dict)
+    _overlay_by_resource: dict[_ResourceKey, NodeOverlay] = msgspec.field(default_factory=dict)
 
     def add(self, overlay: NodeOverlay) -> NodeOverlay:
         """Record the prices and resources that the overlay sets, unless an earlier overlay has set them.
@@ -145,8 +142,8 @@ class _OverlayResolver(msgspec.Struct):
         if overlay.faults:
             return overlay
         targets = self._find_targets(overlay)
-        if isinstance(targets, _PartialClassError):
-            return msgspec.structs.replace(overlay, faults=(targets.message,))
+        if targets.fault:
+            return msgspec.structs.replace(overlay, faults=(targets.fault,))
         if conflict := self._describe_conflict(overlay, targets):
             return msgspec.structs.replace(overlay, faults=(conflict,), conflicts=True)
 
@@ -158,17 +155,11 @@ class _OverlayResolver(msgspec.Struct):
 
     def overlaid_type(self, class_name: ClassName, instance_type: InstanceType) -> InstanceType:
         """Return the instance type of this class with the prices and capacity that the overlays set."""
-        repriced: list[Offering] = []
+        offerings: list[Offering] = []
         for offering in instance_type.offerings:
-            repriced += self._repriced_offerings(class_name, instance_type, offering)
-        offerings = tuple(repriced)
-        has_new_prices = offerings != instance_type.offerings
-
-        new_amounts: dict[str, int] = {}
-        for resource in sorted({resource for _, _, resource in self._overlay_by_resource}):
-            overlay = self._overlay_by_resource.get((class_name, instance_type.name, resource))
-            if overlay is not None:
-                new_amounts[resource] = overlay.capacity.amount(resource)
+            offerings += self._repriced_offerings(class_name, instance_type, offering)
+        has_new_prices = tuple(offerings) != instance_type.offerings
+        new_amounts = dict(self._overlaid_amounts(class_name, instance_type))
         if not new_amounts and not has_new_prices:
             return instance_type
 
@@ -180,8 +171,14 @@ class _OverlayResolver(msgspec.Struct):
             annotations.append(names.CAPACITY_OVERLAY)
         capacity = Resources.of(dict(instance_type.capacity.items()) | new_amounts)
         return msgspec.structs.replace(
-            instance_type, capacity=capacity, offerings=offerings, overlay_annotations=tuple(annotations)
+            instance_type, capacity=capacity, offerings=tuple(offerings), overlay_annotations=tuple(annotations)
         )
+
+    def _overlaid_amounts(self, class_name: ClassName, instance_type: InstanceType) -> Iterator[tuple[str, int]]:
+        for resource in sorted({resource for _, _, resource in self._overlay_by_resource}):
+            overlay = self._overlay_by_resource.get((class_name, instance_type.name, resource))
+            if overlay is not None:
+                yield resource, overlay.capacity.amount(resource)
 
     def _repriced_offerings(
         self, class_name: ClassName, instance_type: InstanceType, offering: Offering
@@ -227,30 +224,31 @@ class _OverlayResolver(msgspec.Struct):
                 return _conflict_message(other, resource, type_name)
         return ""
 
-    def _find_targets(self, overlay: NodeOverlay) -> _Targets | _PartialClassError:
+    def _find_targets(self, overlay: NodeOverlay) -> _Targets:
+        """Return what the overlay would set, or a fault if it changes a capacity for only some pools of a class."""
         selector = Requirements.of(overlay.requirements)
         resource_names = [name for name, _ in overlay.capacity.items()]
         prices: list[_PriceKey] = []
         resources: list[_ResourceKey] = []
-        for class_name, types in self.types_by_class.items():
-            labels_by_pool = self.pool_labels_by_class[class_name]
-            for instance_type in types:
-                offerings = [offering for offering in instance_type.offerings if _selects_offering(selector, offering)]
-                if not offerings:
-                    continue
-                pools = [
-                    pool for pool, labels in labels_by_pool.items() if _selects_type(selector, instance_type, labels)
-                ]
-                if not pools:
-                    continue
-
-                if resource_names and len(pools) < len(labels_by_pool):
-                    return _PartialClassError(_partial_class_message(class_name, pools, labels_by_pool))
-                resources += [(class_name, instance_type.name, name) for name in resource_names]
+        for class_name, all_pools in self.pool_labels_by_class.items():
+            for type_name, offerings, pools in _selected_types(selector, self.types_by_class[class_name], all_pools):
+                if resource_names and len(pools) < len(all_pools):
+                    return _Targets(fault=_partial_class_message(class_name, pools, all_pools))
+                resources += product([class_name], [type_name], resource_names)
                 if overlay.has_price:
-                    for offering in offerings:
-                        prices += [(class_name, instance_type.name, _offering_key(offering), pool) for pool in pools]
-        return _Targets(tuple(prices), tuple(resources))
+                    prices += product([class_name], [type_name], map(_offering_key, offerings), pools)
+        return _Targets(prices, resources)
+
+
+def _selected_types(
+    selector: Requirements, types: Iterable[InstanceType], labels_by_pool: _LabelsByPool
+) -> Iterator[tuple[InstanceTypeName, list[Offering], list[_PoolKey]]]:
+    """Yield each type that an overlay's requirements select, with the offerings and the pools that they select."""
+    for instance_type in types:
+        if offerings := [offering for offering in instance_type.offerings if _selects_offering(selector, offering)]:
+            pools = [pool for pool, labels in labels_by_pool.items() if _selects_type(selector, instance_type, labels)]
+            if pools:
+                yield instance_type.name, offerings, pools
 
 
 def _selects_type(selector: Requirements, instance_type: InstanceType, labels_of_pool: Mapping[str, str]) -> bool:
