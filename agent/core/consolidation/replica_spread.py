@@ -79,12 +79,13 @@ def _hosts_outranked_by_sibling(cluster: ClusterState, pod: Pod, sibling_node: N
     full_names = cluster.once(find_full_nodes)
     if not full_names or not pod_fits_node(cluster, pod, sibling_node):
         return ()
-    exempt_names = frozenset(workers_exempt_from_taint(cluster, full_names, draining_nodes={pod.node_name or ""}))
-    tainted_names = cluster.once(_tainted_names, exempt_names)
+    # The taint decides only among nodes that the pod's required spread rules treat alike, such as those of one zone.
     domain = outranked_domain(pod, sibling_node)
-    if domain is None or sibling_node.name in tainted_names:
-        return ()
-    return cluster.once(_hostnames_in_domain, tainted_names, domain)
+    if domain is None:
+        return ()  # the taint does not repel the pod, or a required rule tells all nodes apart
+    exempt_names = frozenset(workers_exempt_from_taint(cluster, full_names, draining_nodes={pod.node_name or ""}))
+    tainted_names = cluster.once(_tainted_names, exempt_names)  # ``once`` caches by arguments, which many pods share
+    return () if sibling_node.name in tainted_names else cluster.once(_hostnames_in_domain, tainted_names, domain)
 
 
 def _tainted_names(cluster: ClusterState, exempt_names: frozenset[NodeName]) -> frozenset[NodeName]:
