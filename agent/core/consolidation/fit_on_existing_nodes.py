@@ -40,12 +40,12 @@ def simulate_drains(
     nodes = sorted((node for node in placer.nodes if node.name not in excluded_nodes), key=_fullest_first)
     placer = replace(placer, nodes=nodes)  # shares everything else with the original
     node_by_name = {node.name: node for node in placer.nodes}
-    sources = {c: node_by_name[c.node.name] for c in candidates if c.node.name in node_by_name}
-    _place_on_current_nodes(placer, sources)
+    node_by_candidate = {c: node_by_name[c.node.name] for c in candidates if c.node.name in node_by_name}
+    _place_on_current_nodes(placer, node_by_candidate)
     pods_by_node = _placed_pods_by_node(placer)
 
     drained = []
-    for candidate, node in sources.items():
+    for candidate, node in node_by_candidate.items():
         drain = placer.try_drain(node, pods_by_node[node.name], partial(_place_on_existing_nodes, placer))
         _record_arrivals(pods_by_node, drain)
         if drain.succeeded:
@@ -54,22 +54,23 @@ def simulate_drains(
 
 
 def _record_arrivals(pods_by_node: defaultdict[str, _PodsByGroup], drain: Drain) -> None:
-    """Add the moved pods to their targets, so that they move again if a target is drained later.
-
-    A drain places a node's groups in the order of their first arrival, even an undone one. Any order is valid, but
-    another one may find other nodes drainable.
-    """
+    """Add the moved pods to their targets, so that they move again if a target is drained later."""
     for move in drain.moves:
-        arrived = move.keys if drain.succeeded else ()
-        pods_by_node[move.node.name].setdefault(move.group_index, []).extend(arrived)
+        # Even an undone move adds its group, and so affects the order in which the target's groups are placed later.
+        # Any order is valid, but another one may find other nodes drainable.
+        pods_on_target = pods_by_node[move.node.name].setdefault(move.group_index, [])
+        if drain.succeeded:
+            pods_on_target.extend(move.keys)
 
 
 def _fullest_first(node: ExistingNode) -> tuple[int, int, str]:
     return node.free.cpu_milli, node.free.memory_bytes, node.name
 
 
-def _place_on_current_nodes(placer: PodPlacer, sources: Mapping[Candidate, ExistingNode]) -> None:
-    placer.record_known_placements({pod.key: node for candidate, node in sources.items() for pod in candidate.pods})
+def _place_on_current_nodes(placer: PodPlacer, node_by_candidate: Mapping[Candidate, ExistingNode]) -> None:
+    """Put each pod where it runs now. In a new placer all pods are waiting, and ``try_drain`` requires that none is."""
+    node_by_pod = {pod.key: node for candidate, node in node_by_candidate.items() for pod in candidate.pods}
+    placer.record_known_placements(node_by_pod)
     # The pods that are still waiting belong to candidates outside the simulation, and do not move.
     for group_index in placer.waiting:
         placer.waiting[group_index] = []
@@ -88,4 +89,4 @@ def _place_on_existing_nodes(placer: PodPlacer, group_index: int) -> None:
     # Level 0 has all of the pods' scheduling preferences, and each further level has fewer.
     for level in range(len(placer.groups[group_index].levels)):
         if placer.waiting[group_index]:
-            place_group(placer, group_index, level, _NO_NEW_NODES, assignments=[])
+            place_group(placer, group_index, level, _NO_NEW_NODES, assignments=[])  # no pod is assigned a new node
