@@ -6,16 +6,7 @@ Each pool has a ``BlockedSavings`` record in the process's state, with two avera
 whether to warn, because a daily peak may use the nodes well for some hours, and must neither hide the waste nor end its
 warning. That average lags, so the figure that users see is the average of the last day.
 
-``plan_assembly`` keeps the records for the next cycle. ``_updated_record`` moves each through these states:
-
-State     Entered when                           The waste is *large* from  Starts anew (``_has_ended``)
---------  -------------------------------------  -------------------------  --------------------------------------
-SMALL     the record is new                      ``_WARNING_THRESHOLD``     at each measurement
-LARGE     a measurement is large                 ``_WARNING_THRESHOLD``     when it has not been large for long
-REPORTED  the long average reaches the warning   ``_KEEP_THRESHOLD``        when it is below the warning threshold,
-          threshold after ``BLOCKED_TOO_LONG``                              and long small or no longer blocked
-
-All amounts are in nano-dollars per hour.
+``plan_assembly`` keeps the records for the next cycle. All amounts are in nano-dollars per hour.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -51,9 +42,14 @@ _DAY: Final = timedelta(days=1)
 
 
 class _State(Enum):
+    """The stages that a record goes through, until ``_has_ended`` replaces it with a new one."""
+
     SMALL = auto()
+    """No measurement has been large yet, so the record lists no ``nodes``."""
     LARGE = auto()
+    """A measurement has reached ``_WARNING_THRESHOLD``, most recently at ``large_at``. There is no warning yet."""
     REPORTED = auto()
+    """The long average has reached it too, in a record at least ``BLOCKED_TOO_LONG`` old. The user is warned."""
 
 
 def _state_of(record: BlockedSavings) -> _State:
@@ -113,9 +109,7 @@ def _updated_record(cluster: ClusterState, pool: NodePool, previous: BlockedSavi
     waste_per_hour = sum(waste_by_node.values())
 
     if previous is None:
-        # The oldest pod's start stands in for the lost history, so that a restart ends no warning.
-        since = _oldest_pod_start(waste_by_node, now)
-        record = replace(_new_record(waste_per_hour, now), since=since, last_day=(WasteSample(since, waste_per_hour),))
+        record = _record_after_restart(waste_by_node, waste_per_hour, now)
     elif _has_ended(cluster, previous, waste_per_hour):
         record = _new_record(waste_per_hour, now)
     else:
@@ -137,7 +131,7 @@ def _has_ended(cluster: ClusterState, record: BlockedSavings, waste_per_hour: in
     has_long_been_small = cluster.snapshot.now - record.large_at >= _LONGEST_DAILY_PEAK
     match _state_of(record):
         case _State.SMALL:
-            return True
+            return True  # the averages begin with the first large measurement
         case _State.LARGE:
             return has_long_been_small
         case _State.REPORTED:
@@ -167,12 +161,13 @@ def _with_large_waste(
     )
 
 
-def _oldest_pod_start(nodes: Iterable[Candidate], now: datetime) -> datetime:
-    oldest = now
-    for candidate in nodes:
+def _record_after_restart(wasteful_nodes: Iterable[Candidate], waste_per_hour: int, now: datetime) -> BlockedSavings:
+    """Return a record in which the waste has lasted since the oldest pod started, so that a restart ends no warning."""
+    since = now
+    for candidate in wasteful_nodes:
         for pod in candidate.pods:
-            oldest = min(oldest, pod.started_at or now)
-    return oldest
+            since = min(since, pod.started_at or now)
+    return replace(_new_record(waste_per_hour, now), since=since, last_day=(WasteSample(since, waste_per_hour),))
 
 
 def _is_filled_by_jobs(candidate: Candidate) -> bool:
