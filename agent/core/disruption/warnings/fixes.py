@@ -18,22 +18,22 @@ from agent.model.reasons import BlockedNode, Reason, ReasonCode
 
 def describe_with_fix(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> str:
     """Return the cause's message with a fix. Never suggest destroying data: no user has asked to remove the node."""
-    return ". ".join([_message_of(cluster, candidate, cause), *_fixes_for(cluster, candidate, cause)])
+    message = _data_message(cluster, candidate, cause) if cause.kind == BlockerKind.DATA else cause.message
+    return ". ".join([message, *_fixes_for(cluster, candidate, cause)])
 
 
-def _message_of(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> str:
-    """Return the cause's message. For data, it names any further blocker, so that no data is given up in vain."""
-    if cause.kind == BlockerKind.DATA:
-        # Unlike ``find_blockers``, this appends the further blocker to the message.
-        detailed = find_first_blocker(cluster, candidate, cause.reason)
-        if detailed is not None and detailed.kind == BlockerKind.DATA:
-            return detailed.message
-    return cause.message
+def _data_message(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> str:
+    """Return the message about the node's data, with whatever would still block the node without it, such as a PDB.
+
+    ``cause.message`` lacks that second part, so a user might give up the data in vain.
+    """
+    blocker = find_first_blocker(cluster, candidate, cause.reason)
+    return blocker.message if blocker is not None and blocker.kind == BlockerKind.DATA else cause.message
 
 
 def _fixes_for(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> list[str]:
     """Return the sentences that say how to remove the cause. Most kinds have none."""
-    source = BlockingObject.parse(cause.blocker)
+    source = BlockingObject.parse(cause.blocker)  # such as "Pod shop/web-0" or "PodDisruptionBudget shop/web"
     namespace, _, name = source.key.partition("/")
     match cause.kind:
         case BlockerKind.NO_CONTROLLER:
@@ -72,7 +72,7 @@ def _pdb_fix(cluster: ClusterState, pdb: PodDisruptionBudget) -> str:
 def with_silencing_advice(warning: Notice, disruption_reason: ReasonCode) -> Notice:
     """Return the warning with the command that silences it.
 
-    The original message is kept as ``quoted``, from which reports join such warnings into one for each pool.
+    ``quoted`` keeps the message without the command, so that reports can merge a pool's warnings into one.
     """
     message = f"{warning.reason}. {silencing_advice(warning.name)}"
     original = Reason(disruption_reason, warning.reason.message)
