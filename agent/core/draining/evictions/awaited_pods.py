@@ -1,7 +1,8 @@
 """Decides which pods must be gone from a node before its instance is terminated.
 
-A *returning* pod is one whose eviction is useless, because its replacement would come back to the node. It stops with
-the instance if its PodDisruptionBudgets (PDBs) allow that.
+Evicting a *returning* pod is useless, because its replacement would come back to the node. Either an operator runs it
+for this node, or it has arrived during the drain: by tolerating the taint, or by naming the node (it is then *pinned*).
+Most returning pods stop with the instance, if their PodDisruptionBudgets (PDBs) allow that.
 
 ``disruption`` says why the node is removed. It is None if its NodeClaim is not being removed, and then the
 node has no cordon time or deadline, and does not count as dead.
@@ -85,7 +86,7 @@ def pods_to_wait_for(
     ``finishing_pods``, such as those of Jobs, are waited for even if they could stop with the instance.
     """
     pods = [pod for pod in pods_to_drain(cluster, node.name) if must_stop_before_termination(pod, cluster.snapshot.now)]
-    # Whatever their kind, these have no replacement elsewhere, so they count together against a PDB.
+    # Whatever their kind, a PDB must allow all of these to be down at once, as none restarts on another node first.
     returning_pods = [pod for pod in pods if _would_return(disruption, pod)]
     return [pod for pod in pods if pod in finishing_pods or _is_awaited(cluster, disruption, pod, returning_pods)]
 
@@ -132,14 +133,12 @@ def _kind_of(cluster: ClusterState, disruption: NodeDisruption | None, pod: Pod)
     if pod.serves_mounts:
         return _Kind.MOUNT
     would_return = _would_return(disruption, pod)
-    if pod.belongs_to_node:
-        # An operator runs it for this node, and may guard data with its PDB, which therefore always applies.
-        return _Kind.RETURNING if would_return else _Kind.ORDINARY
-    deadline = disruption.deadline if disruption is not None else None
-    if would_return and deadline is not None and cluster.snapshot.now >= deadline:
-        return _Kind.RETURNING_PAST_DEADLINE  # before PINNED, which would keep the node forever
-    if arrived_despite_cordon(disruption, pod):
-        return _Kind.PINNED
+    if not pod.belongs_to_node:  # an operator's pod may guard data with its PDB, which therefore always applies
+        deadline = disruption.deadline if disruption is not None else None
+        if would_return and deadline is not None and cluster.snapshot.now >= deadline:
+            return _Kind.RETURNING_PAST_DEADLINE  # before PINNED, which would keep the node forever
+        if arrived_despite_cordon(disruption, pod):
+            return _Kind.PINNED
     return _Kind.RETURNING if would_return else _Kind.ORDINARY
 
 
