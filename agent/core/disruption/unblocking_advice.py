@@ -6,14 +6,6 @@ is not suggested if another pod would keep the node anyway.
 A *fix* is a tuple of edits that help only together, and a pod has a list of alternative fixes, such as
 ``[(RELAX_PDB, ADD_PROBE), (RELAX_PDB, ALLOW_DOWNTIME)]``. The NodePool annotation allow-downtime lets consolidation
 interrupt every single-replica workload of the pool. So it is the *last resort*, which is printed below these messages.
-
-    The node needs   The pod's fixes                    The pod's rank
-    (anything)       []                                 NO_FIX
-    edits            [(ADD_PROBE,), ...]                OWN_EDITS
-    downtime         [(RELAX_PDB, ALLOW_DOWNTIME)]      OWN_EDITS_AND_DOWNTIME
-    downtime         [(ALLOW_DOWNTIME,)]                ONLY_DOWNTIME
-    downtime         [(ADD_PROBE,), (ALLOW_DOWNTIME,)]  BLOCKED_BY_NEIGHBOR
-    (has no fix)     [(ADD_PROBE,), ...]                BLOCKED_BY_NEIGHBOR
 """
 
 from enum import Enum, IntEnum, auto
@@ -39,8 +31,11 @@ class Rank(IntEnum):
     """What it takes to unblock a workload's node, the most useful advice first."""
 
     OWN_EDITS = 0
+    """Edits unblock this pod and all of its neighbors, without allow-downtime."""
     OWN_EDITS_AND_DOWNTIME = 1
+    """The node needs allow-downtime, and this pod an edit too, as in ``[(RELAX_PDB, ALLOW_DOWNTIME)]``."""
     ONLY_DOWNTIME = 2
+    """The node needs allow-downtime, and that is this pod's only fix: ``[(ALLOW_DOWNTIME,)]``."""
     NO_FIX = 3
     BLOCKED_BY_NEIGHBOR = 4
     """The workload has a fix, but another pod on its node has none, or needs allow-downtime."""
@@ -49,9 +44,9 @@ class Rank(IntEnum):
 class _NodeFix(Enum):
     """What it takes to unblock all pods of a node."""
 
-    EDITS = auto()
-    DOWNTIME = auto()
-    NONE = auto()
+    EDITS = auto()  # each pod has a fix without allow-downtime
+    DOWNTIME = auto()  # each pod has a fix, but some need allow-downtime
+    NONE = auto()  # some pod has no fix
 
 
 class WorkloadAdvice(NamedTuple):
@@ -163,5 +158,6 @@ def _rank_and_message(blocking: _BlockingPod, node_fix: _NodeFix) -> tuple[Rank,
         return Rank.OWN_EDITS_AND_DOWNTIME, f"only together with the last resort below, {edits}"
     if node_fix is _NodeFix.DOWNTIME and blocking.only_downtime_helps:
         return Rank.ONLY_DOWNTIME, f"{explanation}, so only the last resort below unblocks its node"
+    # Either a neighbor has no fix, or it needs allow-downtime, which makes an edit of this workload unnecessary.
     message = "editing this workload is not enough, because another workload also blocks the node's removal"
     return Rank.BLOCKED_BY_NEIGHBOR, message
