@@ -105,7 +105,7 @@ class DeviceIndex:
             for alternatives in spec.requests:
                 requests.update(request for request in alternatives if request.device_class in self.classes)
         for device_class in self.class_by_extended_resource.values():
-            requests.add(DeviceRequest("", device_class.meta.name))
+            requests.add(DeviceRequest(name="", device_class=device_class.meta.name))
         return requests
 
     @cached_property
@@ -114,9 +114,9 @@ class DeviceIndex:
 
     @cached_property
     def _defaulted_capacities(self) -> set[str]:
-        """The names of the shared capacities for which some request for their driver names no amount.
+        """The shared capacities, such as ``gpu.nvidia.com/memory``, for which some request names no amount.
 
-        A name includes a domain, by default its driver. If two drivers do share one, it is defaulted for both.
+        Such a request gets the default amount, so shares are counted in that size instead of the smallest one.
         """
         defaulted = set()
         for driver, name in self.shared_capacities:
@@ -147,9 +147,9 @@ class DeviceIndex:
 
     def exceeds_device_limit(self, variant: ClaimVariant, inventory: DeviceInventory) -> bool:
         """Return whether the variant fits, except that ``allocationMode: All`` takes more devices than a claim may."""
-        if not variant.claims_for_all:  # the claims that are checked against the limit
+        if not variant.claims_for_all:
             return False
-        without_limit = replace(variant, claims_for_all=())
+        without_limit = replace(variant, claims_for_all=())  # the limit applies only to the claims in that field
         return self.fits_any((without_limit,), [inventory]) and not self.fits_any((variant,), [inventory])
 
     def is_usable(self, device: Device) -> bool:
@@ -157,7 +157,7 @@ class DeviceIndex:
         return not device.taints or any(tolerates(tolerations, device.taints) for tolerations in self._toleration_sets)
 
     def device_counts(self, inventory: DeviceInventory) -> Counter[str]:
-        """Return a new counter of each ``devices.joinery.sh/DRIVER``. A shared device counts once per free share."""
+        """Count each ``devices.joinery.sh/DRIVER``: a shared device once per free share, and an unusable one as 0."""
         consumed = dict(inventory.consumed)  # refers to each device by its index in `inventory.free`
         counts: Counter[str] = Counter()
         for device_index, device in enumerate(inventory.free):
@@ -174,10 +174,8 @@ class DeviceIndex:
         if requests in self._nodes_cache:
             return self._nodes_cache[requests]
 
-        variants_per_request = []
-        for request in requests:
-            spec = ResourceClaimSpec(requests=((request,),))
-            variants_per_request.append(tuple(claim_variants((spec,), self.classes)))
+        specs = [ResourceClaimSpec(requests=((request,),)) for request in requests]
+        variants_per_request = [tuple(claim_variants((spec,), self.classes)) for spec in specs]
         node_names = []
         for node_name, devices in sorted(self.inventories.published.items()):
             inventory = DeviceInventory(free=devices)
