@@ -3,6 +3,8 @@
 The drain's other rules return a blocker (``DrainBlocker``) to postpone an eviction. The blockers here postpone nothing.
 They only describe a wait that happens anyway, as for a PodDisruptionBudget (PDB), so that ``delay_warnings`` can report
 it. A blocker's ``overdue_at`` says when that report becomes a warning: at once for ``drain.began_at``, never for None.
+
+A *node pod* (``Pod.belongs_to_node``) is one that an operator or a storage driver runs for its node.
 """
 
 from collections.abc import Iterator, Sequence
@@ -63,17 +65,14 @@ def _eviction_blockers(cluster: ClusterState, drain: Drain, pods_to_evict: Seque
             overdue_at = drain.began_at if _is_forever(until) else None
             yield DrainBlocker(_describe_protection(pod, until), overdue_at=overdue_at)
 
-    unexplained_pods = pods_to_evict
-    longhorn_blocker = _longhorn_blocker(cluster, drain, pods_to_evict)
-    if longhorn_blocker is not None:
+    if (longhorn_blocker := _longhorn_blocker(cluster, drain, pods_to_evict)) is not None:
         yield longhorn_blocker
-        # That blocker already explains the PDB of Longhorn's own pod.
-        unexplained_pods = [pod for pod in pods_to_evict if not pod.belongs_to_node]
+        # That already explains the PDB of Longhorn's own pod, which is among the node pods.
+        pods_to_evict = [pod for pod in pods_to_evict if not pod.belongs_to_node]
 
-    unprotected_pods = [pod for pod in unexplained_pods if protected_until(pod, now) is None]
-    yield from _pdb_blockers(cluster, drain, unprotected_pods)
+    yield from _pdb_blockers(cluster, drain, [pod for pod in pods_to_evict if protected_until(pod, now) is None])
 
-    for pod in unexplained_pods:
+    for pod in pods_to_evict:
         if arrived_during_drain(drain.disruption, pod):
             yield _returned_pod_blocker(cluster, drain, pod)
 
@@ -81,7 +80,7 @@ def _eviction_blockers(cluster: ClusterState, drain: Drain, pods_to_evict: Seque
 def _spared_pod_blocker(cluster: ClusterState, pod: Pod) -> DrainBlocker:
     """Return the blocker for a pod that runs until EC2 terminates its instance, to protect its data.
 
-    ``drains_by_node`` spares two kinds of pods. A third kind would need its own cause here.
+    ``current_drains.drains_by_node`` spares two kinds of pods. A third kind would need its own cause here.
     """
     if why_eviction_is_unsafe(cluster, pod):
         cause = "an eviction would let the old and the new pod write to the same volume at once"
@@ -118,9 +117,8 @@ def _describe_protection(pod: Pod, until: datetime) -> str:
 def _longhorn_blocker(cluster: ClusterState, drain: Drain, pods_to_evict: Sequence[Pod]) -> DrainBlocker | None:
     """Return a blocker if Longhorn's pod is next, and the node may have a volume's last replica; else None."""
     node = drain.node
-    # Longhorn's instance manager is a node pod: one that an operator or a storage driver runs for its node.
     if not any(pod.belongs_to_node for pod in pods_to_evict):
-        return None
+        return None  # Longhorn's instance manager is a node pod
     is_deleted_by_user = node.meta.deleted_at is not None or drain.disruption.reason.code == DELETED
     if is_deleted_by_user and is_annotated_disposable(node.meta):
         return None  # the user has marked the node's data as disposable
@@ -157,7 +155,7 @@ def _pdb_blockers(cluster: ClusterState, drain: Drain, pods_to_evict: Sequence[P
     is_time_to_report = is_urgent or is_reportable_delay(drain.began_at, cluster.snapshot.now)
     for key, pdb in sorted(pdbs.items()):
         if pdb.blocks:
-            overdue_at = drain.began_at  # it can never allow an eviction, so the user has to act
+            overdue_at = drain.began_at  # it never allows an eviction (as with maxUnavailable 0), so the user must act
         elif is_time_to_report:
             overdue_at = drain.began_at + wait_timeout(cluster)
         else:
@@ -167,33 +165,30 @@ def _pdb_blockers(cluster: ClusterState, drain: Drain, pods_to_evict: Sequence[P
 
 def _describe_pdb(cluster: ClusterState, pdb: PodDisruptionBudget, blocked_pods: Sequence[Pod]) -> str:
     """Return a message, with advice, about a PodDisruptionBudget that prevents the eviction of these pods."""
-    name = pdb.meta.name
-    namespace = pdb.meta.namespace
     ready_count = cluster.once(_count_ready, pdb.key)
     if pdb.max_unavailable is not None:
         rule = f"maxUnavailable {_format_count(pdb.max_unavailable)}"
     else:
         rule = f"minAvailable {_format_count(pdb.min_available)}"
 
-    if pdb.failure:
-        outlook = (
-            f"Kubernetes cannot count the budget's pods, so the budget allows no evictions: {quote_output(pdb.failure)}"
-        )
-    elif not pdb.blocks:
-        outlook = "the eviction can proceed when more replicas are Ready"
-    elif belongs_to_operator(cluster, pdb):
-        outlook = "this budget never allows an eviction, and only the operator that manages the budget can change that"
-    else:
-        outlook = (
-            "this budget never allows an eviction (to change the budget: `kubectl edit pdb -n "
-            f"{shell_quote(namespace)} {shell_quote(name)}`)"
-        )
-
     first_pod, *other_pods = blocked_pods
-    subject = f"PodDisruptionBudget {namespace}/{name} ({rule}, {ready_count} Ready)"
+    subject = f"PodDisruptionBudget {pdb.meta.namespace}/{pdb.meta.name} ({rule}, {ready_count} Ready)"
     more = f" and {len(other_pods)} more" if other_pods else ""
-    advice = f"{outlook}; to delete the pod now: {delete_pod(namespace, first_pod.meta.name)}"
+    advice = f"{_outlook(cluster, pdb)}; to delete the pod now: {delete_pod(pdb.meta.namespace, first_pod.meta.name)}"
     return f"{subject} prevents the eviction of pod {first_pod.key}{more}; {advice}"
+
+
+def _outlook(cluster: ClusterState, pdb: PodDisruptionBudget) -> str:
+    """Return a clause that says whether the PodDisruptionBudget will allow an eviction, or who can change it."""
+    if pdb.failure:
+        failure = quote_output(pdb.failure)
+        return f"Kubernetes cannot count the budget's pods, so the budget allows no evictions: {failure}"
+    if not pdb.blocks:  # its rule lets some pods be unavailable
+        return "the eviction can proceed when more replicas are Ready"
+    if belongs_to_operator(cluster, pdb):
+        return "this budget never allows an eviction, and only the operator that manages the budget can change that"
+    command = f"`kubectl edit pdb -n {shell_quote(pdb.meta.namespace)} {shell_quote(pdb.meta.name)}`"
+    return f"this budget never allows an eviction (to change the budget: {command})"
 
 
 def _count_ready(cluster: ClusterState, pdb_key: str) -> int:
