@@ -10,7 +10,7 @@ A node has the taint if all of these hold:
 1. It has unfinished work or the taint, and its wait is not endless (``_nodes_to_consider``).
 2. Its pool's disruption budget allows it, and no pending pod needs the node.
 3. A method wants to disrupt it.
-4. It waits for unfinished work (``_gets_taint``), or is tainted and has no lasting blocker (``_keeps_taint``).
+4. Its work is worth waiting for (``_should_await_work``), or it is tainted and nothing lasting blocks it.
 """
 
 from collections import Counter, defaultdict
@@ -47,7 +47,7 @@ def find_finishing_nodes(
 ) -> dict[ClaimName, FinishingNode]:
     """Return the nodes that will be disrupted once their pods finish, by NodeClaim name. The first method wins."""
     pending_by_pool = _pods_pending_for_capacity(plan)
-    recorded_blocks = _recorded_blocks_without_end(plan)
+    blocked_indefinitely = _blocked_indefinitely(plan)
     finishing: dict[ClaimName, FinishingNode] = {}
     tainted_counts: Counter[tuple[PoolName, ReasonCode]] = Counter()
     # Nodes that already have the taint come first, so that it does not wander from node to node.
@@ -62,37 +62,32 @@ def find_finishing_nodes(
             if not method.why_disrupt(plan.cluster, candidate):
                 continue
             blocker = _main_blocker(plan.cluster, candidate, method.reason)
-            gets_taint = _gets_taint(plan, candidate, method.reason, blocker)
-            if gets_taint or _keeps_taint(candidate, method.reason, blocker, recorded_blocks):
+            # A method's record counts whatever its kind. Only methods know, for example, that a pod fits nowhere.
+            is_blocked_for_long = (candidate.node.name, method.reason) in blocked_indefinitely or _is_lasting(blocker)
+            keeps_taint = candidate.is_finishing and not is_blocked_for_long
+            if _should_await_work(plan, candidate, method.reason, blocker) or keeps_taint:
                 finishing[candidate.claim.name] = FinishingNode(candidate, method.reason)
                 tainted_counts[pool.name, method.reason] += 1
                 break
     return finishing
 
 
-def _gets_taint(
+def _should_await_work(
     plan: DisruptionPlanBuilder, candidate: Candidate, reason: ReasonCode, blocker: DisruptionBlocker | None
 ) -> bool:
     """Return whether the node's main blocker is unfinished work, and its disruption is worth the wait."""
     if blocker is None or blocker.kind is not BlockerKind.WORK:
         return False
     # Only consolidation is optional. ``UnderutilizationMethod`` lists the nodes whose removal would pay. In a cycle
-    # without a search result that list is empty, and ``_keeps_taint`` stops the taint from flapping.
+    # without a search result that list is empty, which does not make a tainted node lose its taint.
     return not policy_of(reason).is_consolidation or candidate.claim.name in plan.findings.consolidation.finishing
 
 
-def _keeps_taint(
-    candidate: Candidate,
-    reason: ReasonCode,
-    blocker: DisruptionBlocker | None,
-    recorded_blocks: Collection[tuple[str, ReasonCode]],
-) -> bool:
-    """Return whether the node has the taint, and neither a method nor its main blocker shows a lasting obstacle."""
-    # What a method has recorded wins, whatever its kind. Only methods know, for example, that a pod fits nowhere.
-    if not candidate.is_finishing or (candidate.node.name, reason) in recorded_blocks:
+def _is_lasting(blocker: DisruptionBlocker | None) -> bool:
+    """Return whether waiting will not end the blocker. Work and a shortage of replicas end, at an unknown time."""
+    if blocker is None or blocker.is_temporary:
         return False
-    # Methods do not record every blocker in every cycle. Work and a shortage of replicas pass in time.
-    return blocker is None or blocker.is_temporary or blocker.kind in {BlockerKind.WORK, BlockerKind.REPLICAS}
+    return blocker.kind not in {BlockerKind.WORK, BlockerKind.REPLICAS}
 
 
 def _main_blocker(cluster: ClusterState, candidate: Candidate, reason: ReasonCode) -> DisruptionBlocker | None:
@@ -108,11 +103,14 @@ def _main_blocker(cluster: ClusterState, candidate: Candidate, reason: ReasonCod
 def _budget_allows_taint(
     plan: DisruptionPlanBuilder, method: DisruptionMethod, pool: NodePool, tainted_count: int
 ) -> bool:
+    """Return whether one more node may get the taint, when ``tainted_count`` have it for this pool and method."""
     if not method.is_voluntary:
         return True
     budget = plan.budgets.size(pool, method.reason)
-    # All nodes of a pool drift at once, so only as many are tainted for that as may be disrupted at a time.
-    return budget > tainted_count if method.reason == DriftMethod.reason else budget > 0
+    if method.reason == DriftMethod.reason:
+        # All nodes of a pool drift at once, so only as many are tainted as may be disrupted at a time.
+        return budget > tainted_count
+    return budget > 0
 
 
 def _is_needed_by_pending_pods(
@@ -120,13 +118,16 @@ def _is_needed_by_pending_pods(
 ) -> bool:
     """Return whether the node must stay open for these pods, for which its pool cannot launch a node."""
     if policy_of(reason).is_consolidation:
-        return bool(pods)  # it is optional, so any shortage stops it; a required disruption yields only if that helps
+        return bool(pods)  # consolidation is optional, so it yields even to pods that do not fit on this node
     # Only the NodeClaim's own taints count, so that the finishing taint does not flap with the node's temporary ones.
     return any(pod_fits_node(plan.cluster, pod, candidate.node, candidate.claim.taints) for pod in pods)
 
 
-def _recorded_blocks_without_end(plan: DisruptionPlanBuilder) -> set[tuple[str, ReasonCode]]:
-    """Return (node name, reason) for each recorded blocker without an end time, except the pool's, such as a budget."""
+def _blocked_indefinitely(plan: DisruptionPlanBuilder) -> set[tuple[str, ReasonCode]]:
+    """Return (node name, reason) for each recorded blocker without an end time, except the pool's, such as a budget.
+
+    Methods do not record every blocker in every cycle, so a node that is missing here may still have a lasting one.
+    """
     entries = (*plan.findings.blocked, *plan.findings.consolidation.unconsolidatable)
     return {(e.node, e.reason) for e in entries if e.until is None and e.kind not in POOL_LEVEL_KINDS}
 
