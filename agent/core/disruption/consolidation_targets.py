@@ -25,6 +25,7 @@ from agent.core.state.disruption_policies import policy_of
 from agent.model.kubernetes import Pod
 from agent.model.resources import Resources
 
+_LONG_RUNNING_POLICY: Final = "Always"
 _SHORT_JOB: Final = timedelta(hours=1)
 """A Job that has run for less than this is expected to end soon."""
 
@@ -60,9 +61,8 @@ def nodes_removed_soon(plan: DisruptionPlanBuilder, empty_nodes: Iterable[Candid
     """Return the names of the nodes that will be removed soon, so that no pods are moved onto them.
 
     These are the empty nodes, nodes that expire within an hour, and nodes (drifted ones, for example) that only wait
-    for their turn in their pool.
+    for their turn in their pool. With a disruption budget of 0, that turn does not come.
     """
-    cluster = plan.cluster
     node_names = {c.node.name for c in empty_nodes}
     reason_by_queued_node = {
         entry.node: entry.reason
@@ -71,16 +71,28 @@ def nodes_removed_soon(plan: DisruptionPlanBuilder, empty_nodes: Iterable[Candid
     }
     for candidate in plan.candidates:
         name = candidate.node.name
-        if expires_soon(cluster, candidate):
-            blocker = ExpirationMethod().find_blocker(cluster, candidate)
-            # WORK is a pod that must run to completion, such as a Job's.
-            is_unblocked_soon = blocker is None or blocker.is_temporary or blocker.kind is BlockerKind.WORK
-            if is_unblocked_soon:
+        if expires_soon(plan.cluster, candidate):
+            if _is_expiration_unblocked_soon(plan.cluster, candidate):
                 node_names.add(name)
-        # With a budget of 0, the node's turn does not come.
-        elif name in reason_by_queued_node and plan.budgets.size(candidate.pool, reason_by_queued_node[name]):
+        elif name in reason_by_queued_node and plan.budgets.size(candidate.pool, reason_by_queued_node[name]) != 0:
             node_names.add(name)
     return frozenset(node_names)
+
+
+def nodes_expecting_pods(plan: DisruptionPlanBuilder) -> frozenset[str]:
+    """Return the names of the nodes and NodeClaims whose free capacity is meant for pods that have not arrived."""
+    real_pods = {pod.key for pod in plan.pods_to_schedule if pod.placeholder_for is None}
+    expecting: set[str | None] = {p.node for p in plan.scheduled.placements if p.pod in real_pods}
+    for claim in plan.cluster.snapshot.claims:
+        if not claim.is_true("Initialized"):
+            expecting.update((claim.name, claim.node_name))
+    return plan.reserved_nodes.union(name for name in expecting if name)
+
+
+def _is_expiration_unblocked_soon(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether at most a timer or a pod that must finish, such as a Job's, delays the node's expiration."""
+    blocker = ExpirationMethod().find_blocker(cluster, candidate)
+    return blocker is None or blocker.is_temporary or blocker.kind is BlockerKind.WORK
 
 
 def _unavailable_nodes(plan: DisruptionPlanBuilder) -> ExcludedTargets:
@@ -131,17 +143,14 @@ def _short_lived_nodes(
 
 
 def _has_long_running_pod(candidate: Candidate) -> bool:
-    return any(pod.restart_policy == "Always" for pod in candidate.pods)
-
-
-def _long_running_pods_fit_in_a_quarter(candidate: Candidate) -> bool:
-    requests = _total_requests(pod for pod in candidate.pods if pod.restart_policy == "Always")
-    return Resources.total([requests] * 4).fits_in(candidate.node.allocatable)
+    return any(pod.restart_policy == _LONG_RUNNING_POLICY for pod in candidate.pods)
 
 
 def _is_about_to_shrink(cluster: ClusterState, consolidation: DisruptionMethod, candidate: Candidate) -> bool:
     """Return whether the node's long-running pods need little of it, and only Jobs or a timer delay its replacement."""
-    if not _long_running_pods_fit_in_a_quarter(candidate) or not consolidation.why_disrupt(cluster, candidate):
+    requests = _total_requests(pod for pod in candidate.pods if pod.restart_policy == _LONG_RUNNING_POLICY)
+    fits_four_times = Resources.total([requests] * 4).fits_in(candidate.node.allocatable)
+    if not fits_four_times or not consolidation.why_disrupt(cluster, candidate):
         return False
     blocker = consolidation.find_blocker(cluster, candidate)
     if blocker is None or blocker.kind is BlockerKind.BACKOFF:  # a back-off may last for weeks
@@ -157,16 +166,6 @@ def _fits_beside_headroom(plan: DisruptionPlanBuilder, target: Candidate, source
     headroom = _total_requests(pod for pod in plan.pods_to_schedule if pod.key in target.headroom)
     free_capacity = free_capacity_of(plan.cluster, target.node) - headroom
     return any(_total_requests(c.pods).fits_in(free_capacity) for c in sources if c is not target)
-
-
-def nodes_expecting_pods(plan: DisruptionPlanBuilder) -> frozenset[str]:
-    """Return the names of the nodes and NodeClaims whose free capacity is meant for pods that have not arrived."""
-    real_pods = {pod.key for pod in plan.pods_to_schedule if pod.placeholder_for is None}
-    expecting: set[str | None] = {p.node for p in plan.scheduled.placements if p.pod in real_pods}
-    for claim in plan.cluster.snapshot.claims:
-        if not claim.is_true("Initialized"):
-            expecting.update((claim.name, claim.node_name))
-    return plan.reserved_nodes.union(name for name in expecting if name)
 
 
 def _total_requests(pods: Iterable[Pod]) -> Resources:
