@@ -59,7 +59,7 @@ def triage_and_record_blockers(
             continue
         match _effect_of_blocker(plan, candidate, blocker):
             case _BlockerEffect.DEFERRED_FOR_WORK:
-                nodes.deferred.append(candidate)  # ``underutilization._record_awaited_pods`` records its blocker
+                nodes.deferred.append(candidate)  # ``underutilization._record_deferred_nodes`` records its blocker
             case _BlockerEffect.DEFERRED_FOR_CORDON:
                 nodes.deferred.append(candidate)
                 plan.findings.record_blocker(candidate.node.name, blocker, UNDERUTILIZED)
