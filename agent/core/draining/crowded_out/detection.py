@@ -48,13 +48,13 @@ def find_crowded_out_pods(cluster: ClusterState) -> dict[str, OutOfMemoryPod]:
     """
     snapshot = cluster.snapshot
     latest_failures = _repeatedly_failing_workloads(cluster)
-    if not (latest_failures and snapshot.settings.count_used_memory and snapshot.pools):
+    if not latest_failures or not snapshot.settings.count_used_memory or not snapshot.pools:
         return {}
 
-    pods_of = pods_by_workload(snapshot)
+    workload_pods = pods_by_workload(snapshot)
     records: dict[str, OutOfMemoryPod] = {}
     for workload, failure in latest_failures.items():
-        record = _find_crowded_out_pod(cluster, workload, pods_of.get(workload, ()), failure)
+        record = _find_crowded_out_pod(cluster, workload, workload_pods.get(workload, ()), failure)
         if record is not None:
             records[workload] = record
     return _largest_on_each_node(records)
@@ -66,9 +66,9 @@ def failures_by_workload(cluster: ClusterState) -> dict[str, list[KubeletEvictio
 
 
 def replaces_failed_pod(pod: Pod, failure: KubeletEviction) -> bool:
-    """Return whether the pod is the failed one, restarted in place, or was created after the failure."""
+    """Return whether the pod is the failed one, restarted in place, or may have been created after the failure."""
     is_failed_pod = was_oom_killed(failure) and pod.key == failure.pod
-    return is_failed_pod or (pod.meta.created_at or failure.at) >= failure.at - CLOCK_SKEW
+    return is_failed_pod or pod.meta.created_at is None or pod.meta.created_at >= failure.at - CLOCK_SKEW
 
 
 def why_not_movable(cluster: ClusterState, pod: Pod) -> str:
@@ -139,9 +139,8 @@ def _find_crowded_out_pod(
 
 def _largest_on_each_node(records: dict[str, OutOfMemoryPod]) -> dict[str, OutOfMemoryPod]:
     """Keep only the largest pod of each node. Once that has moved, the others may have enough memory there."""
-    pods = {workload: record.pod for workload, record in records.items()}
-    smallest_first = sorted(pods, key=lambda workload: (pods[workload].requests.memory_bytes, workload))
-    largest_by_node = {pods[workload].node_name: workload for workload in smallest_first}  # the last one wins
+    smallest_first = sorted(records, key=lambda workload: (records[workload].pod.requests.memory_bytes, workload))
+    largest_by_node = {records[workload].pod.node_name: workload for workload in smallest_first}  # the last one wins
     return {workload: records[workload] for workload in largest_by_node.values()}
 
 
@@ -150,6 +149,7 @@ def _is_on_full_node(cluster: ClusterState, pod: Pod, failure: KubeletEviction) 
     node = cluster.once(nodes_by_name).get(pod.node_name)
     if node is None:
         return False
+    # The failure is itself evidence against its own node. Any other node has to pass the stricter test.
     return _is_still_full(cluster, node) if node.name == failure.node else _is_clearly_full(cluster, node)
 
 
@@ -159,12 +159,8 @@ def _is_clearly_full(cluster: ClusterState, node: Node) -> bool:
 
 
 def _is_still_full(cluster: ClusterState, node: Node) -> bool:
-    """Return whether the node of a failure is full. That takes less evidence than ``_is_clearly_full``.
-
-    Each pod counts with the larger of ``Pod.requests`` and its usage. The limit is the usable memory, which unlike the
-    allocatable memory always leaves some for the system.
-    """
+    """Return whether the node is full if each pod counts with the larger of ``Pod.requests`` and its real usage."""
     used_bytes = cluster.snapshot.used_memory
     running_pods = (other for other in cluster.pods_by_node[node.name] if not other.is_finished)
     needed_bytes = sum(max(other.requests.memory_bytes, used_bytes.get(other.key, 0)) for other in running_pods)
-    return needed_bytes > usable_memory_bytes(node)
+    return needed_bytes > usable_memory_bytes(node)  # the allocatable memory, but leaving some for the system
