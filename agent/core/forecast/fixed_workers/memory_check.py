@@ -18,7 +18,7 @@ All pods here carry the known excess. Only the copies in ``underestimated_pods``
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 
 from agent.core.forecast.fixed_workers.measured_usage import MeasuredUsage
 from agent.core.forecast.fixed_workers.placement_simulation import FreeCapacity, Simulation, Target
@@ -54,63 +54,58 @@ def why_short_of_memory(simulation: Simulation) -> str:
 def _risky_pods_of_first_node(simulation: Simulation) -> list[Pod]:
     """Return the underestimated pods of the first node that could run out of memory, the largest excess first.
 
-    Nothing tells kube-scheduler to keep underestimated pods apart. So this assumes the worst case for each node in
-    turn: it receives every moving underestimated pod that kube-scheduler may put there.
+    A *stray* is a pod that is assigned to one target, but that kube-scheduler puts on another. This assumes the worst
+    case for each target in turn: it receives all its possible strays.
     """
     initial = simulation.initial_capacity
-    if not initial.underestimated_pods:
+    underestimated = initial.underestimated_pods
+    if not underestimated:
         return []
-    untainted_full_nodes = () if initial.measured.daemon_taints_full_workers else initial.cluster.once(find_full_nodes)
-    all_assignments = simulation.assignments()
-    underestimated_assignments = [
-        assignment for assignment in all_assignments if assignment.pod.key in initial.underestimated_pods
-    ]
-    moving_bytes = sum(initial.needed_bytes(pod) for pod, _ in all_assignments)
     assigned_pods_by_node: dict[str, list[Pod]] = defaultdict(list)
-    for pod, target in all_assignments:
+    for pod, target in simulation.assignments():
         assigned_pods_by_node[target.node.name].append(pod)
 
-    for target in simulation.targets.values():
-        if moving_bytes <= target.unused_bytes:
-            continue  # even all moving pods together would fit
-        # Any pod may land on a full worker that lacks the memory taint. Only the daemon's plan avoids that worker.
-        assignments = all_assignments if target.node.name in untainted_full_nodes else underestimated_assignments
-        possible_strays = [pod for pod, planned_target in assignments if planned_target is not target]
-        if risky_pods := _risky_pods_on(simulation, target, assigned_pods_by_node[target.node.name], possible_strays):
-            return risky_pods
+    for target, possible_strays in _possible_strays_by_target(simulation):
+        assigned_pods = assigned_pods_by_node[target.node.name]
+        residents = [*assigned_pods, *initial.cluster.pods_by_node.get(target.node.name, ())]
+        strays = _pods_that_fit_by_manifests(simulation, possible_strays, target, residents)
+        receives_pods = bool(strays or assigned_pods)
+        # The residents are already subtracted from ``unused_bytes``.
+        if receives_pods and sum(map(initial.needed_bytes, strays)) > target.unused_bytes:
+            # Only underestimated pods can mislead kube-scheduler, so a target without any passes.
+            risky_pods = [underestimated[pod.key] for pod in (*strays, *residents) if pod.key in underestimated]
+            if risky_pods:
+                return sorted(risky_pods, key=lambda pod: (-pod.unrequested_memory_bytes, pod.key))
     return []
 
 
-def _risky_pods_on(
-    simulation: Simulation, target: Target, assigned_pods: list[Pod], possible_strays: Iterable[Pod]
+def _possible_strays_by_target(simulation: Simulation) -> Iterator[tuple[Target, list[Pod]]]:
+    """Yield each target that is too small for all moving pods together, with the pods that may stray to it.
+
+    Those are the underestimated pods, because nothing tells kube-scheduler to keep them apart. But any pod may stray
+    to a full worker that lacks the memory taint, because only the daemon's plan avoids that worker.
+    """
+    initial = simulation.initial_capacity
+    untainted_full_nodes = () if initial.measured.daemon_taints_full_workers else initial.cluster.once(find_full_nodes)
+    all_assignments = simulation.assignments()
+    underestimated = [assignment for assignment in all_assignments if assignment.pod.key in initial.underestimated_pods]
+    moving_bytes = sum(initial.needed_bytes(pod) for pod, _ in all_assignments)
+    for target in simulation.targets.values():
+        if moving_bytes > target.unused_bytes:
+            assignments = all_assignments if target.node.name in untainted_full_nodes else underestimated
+            yield target, [pod for pod, assigned_target in assignments if assigned_target is not target]
+
+
+def _pods_that_fit_by_manifests(
+    simulation: Simulation, pods: Iterable[Pod], target: Target, residents: Iterable[Pod]
 ) -> list[Pod]:
-    """Return the underestimated pods on the target, if there are any and stray pods could overfill it.
+    """Return the pods that each fit on the target as kube-scheduler sees it, without any excess."""
+    # The residents' known excess was subtracted from ``target.unrequested`` with their requests, so it is added back.
+    resident_excess = sum(pod.unrequested_memory_bytes for pod in residents)
 
-    A stray pod is assigned elsewhere, but kube-scheduler may put it here. The ``assigned_pods`` are already subtracted
-    from the target's free capacity.
+    def fits(pod: Pod) -> bool:
+        # Adding the pod's own excess cancels that in the ``pod.requests`` which ``may_schedule`` compares.
+        invisible = Resources(memory_bytes=resident_excess + pod.unrequested_memory_bytes)
+        return simulation.may_schedule(pod, target.node, target.unrequested + invisible)
 
-    An untainted full worker passes too if none of these pods is underestimated. Without the taint, that means that no
-    reschedulable pod among them has any excess, so their requests tell kube-scheduler the truth.
-    """
-    resident_pods = (*assigned_pods, *simulation.initial_capacity.cluster.pods_by_node.get(target.node.name, ()))
-    known_resident_excess = sum(pod.unrequested_memory_bytes for pod in resident_pods)
-    stray_pods = [
-        pod for pod in possible_strays if _fits_for_kube_scheduler(simulation, pod, target, known_resident_excess)
-    ]
-    if not stray_pods and not assigned_pods:
-        return []  # the removal changes nothing on this node
-    if sum(map(simulation.initial_capacity.needed_bytes, stray_pods)) <= target.unused_bytes:
-        return []
-    underestimated = simulation.initial_capacity.underestimated_pods
-    risky_pods = [underestimated[pod.key] for pod in (*stray_pods, *resident_pods) if pod.key in underestimated]
-    return sorted(risky_pods, key=lambda pod: (-pod.unrequested_memory_bytes, pod.key))
-
-
-def _fits_for_kube_scheduler(simulation: Simulation, pod: Pod, target: Target, known_resident_excess: int) -> bool:
-    """Return whether the pod fits by the requests in the manifests, which include no excess.
-
-    The residents' known excess was subtracted from ``target.unrequested`` with their requests, so it is added back.
-    Adding the pod's own cancels the excess in the ``pod.requests`` that ``may_schedule`` compares.
-    """
-    invisible = Resources(memory_bytes=known_resident_excess + pod.unrequested_memory_bytes)
-    return simulation.may_schedule(pod, target.node, target.unrequested + invisible)
+    return [pod for pod in pods if fits(pod)]
