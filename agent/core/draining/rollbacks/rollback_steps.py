@@ -7,8 +7,8 @@
 3. The pod is evicted. If kube-scheduler then tries a third node, steps 2 and 3 repeat there.
 4. The old node stays protected from drains until the user tries again, or until it is empty.
 
-Only one old node at a time takes pods back, but rollbacks to others can be waiting. For example, pod A goes back to
-node 1, and on its way fails on node 2, which is cordoned. If node 2 is pod B's old node, it is uncordoned at B's turn.
+Only one old node at a time takes pods back: all rollbacks in ``RollbackState.to_begin`` (step 1) or ``begun`` (steps 2
+and 3) share it. Rollbacks to other old nodes wait for their turn.
 """
 
 from collections.abc import Collection, Iterator
@@ -37,9 +37,8 @@ def rollback_actions(cluster: ClusterState, changed_claims: Collection[str]) -> 
     state = cluster.once(current_rollbacks)
     if state.to_begin:
         yield _cancel_drain(cluster, state.to_begin[0])  # step 1, once for their common old node
-    for rollback in state.begun:
-        failed_node = _node_to_leave(cluster, rollback)
-        if failed_node is not None and failed_node.unschedulable:  # the cordon of step 2 shows in a later cycle
+    for rollback, failed_node in _nodes_to_leave(cluster, state):
+        if failed_node.unschedulable:  # the cordon of step 2 shows in a later cycle
             yield _eviction(cluster, rollback, failed_node)  # step 3
     yield from _clean_ups(cluster, changed_claims)  # the end of step 4
 
@@ -53,31 +52,27 @@ def rollback_cordons(cluster: ClusterState) -> dict[str, CordonRequest]:
     state = cluster.once(current_rollbacks)
     if not (state.is_in_progress or state.is_held_by_pause):
         return {}
-    lifted = _nodes_to_uncordon(state)
-    kept = {name: UNCHANGED for name in _nodes_cordoned_by_rollbacks(cluster) if name not in lifted}
-    return kept | _new_cordons(cluster, state)  # only for uncordoned nodes, so none undoes a lifting
-
-
-def _nodes_cordoned_by_rollbacks(cluster: ClusterState) -> Iterator[str]:
-    for node in cluster.snapshot.nodes:
-        if node.unschedulable and cordon_reason_of(node, cluster.claim_of(node.name)) is CordonReason.ROLLBACK:
-            yield node.name
-
-
-def _nodes_to_uncordon(state: RollbackState) -> set[str]:
-    """Return the name of the old node whose turn it is, or nothing. In the module's example, that is node 2."""
-    if state.awaits_recreated_pod:
-        return set()  # pod A is evicted and not recreated yet, so its turn is not over, and it must not get node 2
-    return {rollback.old_node.name for rollback in state.begun}
-
-
-def _new_cordons(cluster: ClusterState, state: RollbackState) -> dict[str, CordonRequest]:
-    requests: dict[str, CordonRequest] = {}
-    for rollback in state.begun:
-        failed_node = _node_to_leave(cluster, rollback)
-        if failed_node is not None and not failed_node.unschedulable:
+    requests = dict.fromkeys(_cordons_to_keep(cluster, state), UNCHANGED)
+    for rollback, failed_node in _nodes_to_leave(cluster, state):
+        if not failed_node.unschedulable:
             requests[failed_node.name] = CordonRequest(CordonState.CORDONED, _rollback_reason(rollback))
     return requests
+
+
+def _cordons_to_keep(cluster: ClusterState, state: RollbackState) -> list[str]:
+    """Return the names of the nodes that rollbacks have cordoned, except the old node whose turn it is.
+
+    Pod B's old node is cordoned if pod A has failed there on its own way back. At B's turn, that cordon is lifted.
+    """
+    cordoned: list[str] = [
+        node.name
+        for node in cluster.snapshot.nodes
+        if node.unschedulable and cordon_reason_of(node, cluster.claim_of(node.name)) is CordonReason.ROLLBACK
+    ]
+    if state.awaits_recreated_pod:
+        return cordoned  # pod A is evicted and not recreated yet, and must not land on B's old node again
+    old_nodes = {rollback.old_node.name for rollback in state.begun}
+    return [name for name in cordoned if name not in old_nodes]
 
 
 def _cancel_drain(cluster: ClusterState, rollback: ReplicaRollback) -> Action:
@@ -89,12 +84,13 @@ def _cancel_drain(cluster: ClusterState, rollback: ReplicaRollback) -> Action:
     return old_node_operations(cluster, old_node).cancel_drain(reason, annotations)
 
 
-def _node_to_leave(cluster: ClusterState, rollback: ReplicaRollback) -> Node | None:
-    """Return the node on which the pod has failed, but None until the old node is ready to take the pod back."""
-    pod, old_node = rollback
-    if not has_start_error(pod) or not _is_back_in_service(cluster, old_node):
-        return None
-    return cluster.once(nodes_by_name).get(pod.node_name)
+def _nodes_to_leave(cluster: ClusterState, state: RollbackState) -> Iterator[tuple[ReplicaRollback, Node]]:
+    """Yield each begun rollback with the node on which its pod has failed, once the old node can take the pod back."""
+    for rollback in state.begun:
+        if has_start_error(rollback.pod) and _is_back_in_service(cluster, rollback.old_node):
+            failed_node = cluster.once(nodes_by_name).get(rollback.pod.node_name)
+            if failed_node is not None:
+                yield rollback, failed_node
 
 
 def _is_back_in_service(cluster: ClusterState, old_node: Node) -> bool:
