@@ -82,8 +82,7 @@ def failure_of(cluster: ClusterState, claim: NodeClaim) -> NetworkTestFailure | 
     if node is None or claim.name not in tests.claims or is_passing(cluster, node):
         return None
 
-    probe = probe_on(cluster, node)
-    is_probe_running = probe is not None and probe.running_since is not None
+    is_probe_running = _running_since(probe_on(cluster, node)) is not None
     reference = tests.reference_nodes.get(claim.name)
     if is_probe_running and reference is not None and is_passing(cluster, reference):
         return NetworkTestFailure(node, reference.name, _test_began_at(cluster, node))
@@ -97,10 +96,14 @@ def failure_of(cluster: ClusterState, claim: NodeClaim) -> NetworkTestFailure | 
 
 def failure_confirmed_at(cluster: ClusterState, failure: NetworkTestFailure) -> datetime | None:
     """Return when to store the failure in its node's annotation; None if it is stored already, or if no probe runs."""
-    probe = probe_on(cluster, failure.node)
-    if probe is None or probe.running_since is None or names.NETWORK_TEST_FAILED in failure.node.meta.annotations:
+    running_since = _running_since(probe_on(cluster, failure.node))
+    if running_since is None or names.NETWORK_TEST_FAILED in failure.node.meta.annotations:
         return None
-    return probe.running_since + _FAILURE_CONFIRMED_AFTER
+    return running_since + _FAILURE_CONFIRMED_AFTER
+
+
+def _running_since(probe: Pod | None) -> datetime | None:
+    return probe.running_since if probe is not None else None
 
 
 def result_due_at(cluster: ClusterState, claim: NodeClaim, node: Node) -> datetime | None:
@@ -119,7 +122,7 @@ def result_due_at(cluster: ClusterState, claim: NodeClaim, node: Node) -> dateti
     if node.ready != "True":
         # The node may need a pod that the cordon keeps away in order to become Ready.
         deadlines.append((claim.changed_at("Registered") or now) + MAX_STARTUP_CORDON)
-    if probe is None or probe.running_since is None:
+    if _running_since(probe) is None:
         deadlines.append(_test_began_at(cluster, node) + RESULT_TIMEOUT)
     if reference_probe is None or not reference_probe.ready:
         deadlines.append(_not_passing_since(cluster, reference, reference_probe) + RESULT_TIMEOUT)
@@ -143,23 +146,20 @@ def label_writes(cluster: ClusterState) -> Iterator[RelabelNode]:
     """Yield the actions that start and end the test on nodes, and that store its results in their annotations."""
     now = cluster.snapshot.now
     tests = cluster.once(needed_tests)
-    # The probe on a reference node starts as soon as the new instance is launched, so that its result is there in time.
-    nodes_to_probe = {reference.name for reference in tests.reference_nodes.values()}
-
-    for claim in tests.claims.values():
-        node = cluster.node_of(claim)
-        if node is None or not claim.is_true("Registered"):
-            continue
+    probed_new_nodes = [
+        (claim, node)
+        for claim in tests.claims.values()
+        if (node := cluster.node_of(claim)) is not None and _needs_probe(cluster, claim, node)
+    ]
+    for claim, _ in probed_new_nodes:
         failure = failure_of(cluster, claim)
-        if failure is not None:
-            nodes_to_probe.add(node.name)
-            confirmed_at = failure_confirmed_at(cluster, failure)
-            if confirmed_at is not None and confirmed_at <= now:
-                yield _record_failure_action(failure)
-        elif claim.name in tests.reference_nodes and _may_run_probe(cluster, node):
-            nodes_to_probe.add(node.name)
-    nodes_to_probe.update(_image_test_nodes(cluster))
+        if failure is not None and (due_at := failure_confirmed_at(cluster, failure)) is not None and due_at <= now:
+            yield _record_failure_action(failure)
 
+    nodes_to_probe = {node.name for _, node in probed_new_nodes}
+    # The probe on a reference node starts as soon as the new instance is launched, so that its result is there in time.
+    nodes_to_probe.update(reference.name for reference in tests.reference_nodes.values())
+    nodes_to_probe.update(_image_test_nodes(cluster))
     for node in cluster.snapshot.nodes:
         if node.name in nodes_to_probe and not has_test_label(node):
             yield _start_test_action(node, now)
@@ -167,12 +167,14 @@ def label_writes(cluster: ClusterState) -> Iterator[RelabelNode]:
             yield _end_test_action(cluster, node)
 
 
-def _may_run_probe(cluster: ClusterState, node: Node) -> bool:
-    """Return whether the test has begun on a new node, or can begin because the node's network is up.
-
-    An earlier probe could get its address from a CNI plugin that the network then replaces, and would fail forever.
-    """
-    return has_test_label(node) or is_network_up(cluster, node)
+def _needs_probe(cluster: ClusterState, claim: NodeClaim, node: Node) -> bool:
+    """Return whether a registered new node is failing, or has a reference node and its test has begun or can begin."""
+    if not claim.is_true("Registered"):
+        return False
+    if failure_of(cluster, claim) is not None:
+        return True
+    # Before the network is up, a probe could get its address from a CNI plugin that is then replaced, and fail forever.
+    return has_reference_node(cluster, claim) and (has_test_label(node) or is_network_up(cluster, node))
 
 
 def _image_test_nodes(cluster: ClusterState) -> Iterator[names.NodeName]:
@@ -260,5 +262,5 @@ def _test_began_at(cluster: ClusterState, node: Node) -> datetime:
         began_at = datetime.strptime(label, _LABEL_TIME_FORMAT).replace(tzinfo=UTC)
         if began_at <= now + RESULT_TIMEOUT:
             return began_at
-    # A label that is unreadable or far in the future must not keep the node cordoned.
+    # A label that is unreadable or far in the future must not keep the node cordoned, so go by an early time.
     return node.meta.created_at or now - RESULT_TIMEOUT
