@@ -1,7 +1,11 @@
 """Recognizes pods that come straight back to a draining node, so that they are not evicted in an endless loop.
 
-A replacement pod comes back if it tolerates the drain's taint, or if its template names the node. Its creation time
-shows that. ``disruption`` says why the node is removed, and is None for a node that stays.
+A replacement pod comes back in two ways, and its creation time shows that it did (``arrived_during_drain``):
+
+* It tolerates the drain's taint. It may land elsewhere next time, so it is evicted again after a delay.
+* Its template names the node, so it would always come back (``arrived_despite_cordon``).
+
+``disruption`` says why the node is removed, and is None for a node that stays.
 """
 
 from datetime import datetime, timedelta
@@ -24,18 +28,12 @@ def tolerates_drain_taint(pod: Pod, taint: Taint = DISRUPTED) -> bool:
 
 
 def arrived_during_drain(disruption: NodeDisruption | None, pod: Pod) -> bool:
-    """Return whether the pod arrived on the node during its drain, although the node is tainted and cordoned.
-
-    That happens to the replacement of a pod that tolerates the taint, or whose template names the node.
-    """
+    """Return whether the pod arrived on the node during its drain, although the node is tainted and cordoned."""
     created_at = pod.meta.created_at
-    if (
-        disruption is None
-        or disruption.drain_started_at is None
-        or created_at is None
-        or created_at <= disruption.drain_started_at
-    ):
+    if disruption is None or disruption.drain_started_at is None or created_at is None:
         return False
+    if created_at <= disruption.drain_started_at:
+        return False  # within the same second, the pod may have come first
     return tolerates_drain_taint(pod) or arrived_despite_cordon(disruption, pod)
 
 
@@ -45,7 +43,8 @@ def arrived_despite_cordon(disruption: NodeDisruption | None, pod: Pod) -> bool:
     if disruption is None or disruption.cordoned_at is None or created_at is None:
         return False
     # The cordon is dated by Joinery's clock, which may be behind the API server's. It never precedes the drain.
-    cordoned_at = max(disruption.cordoned_at, disruption.drain_started_at or disruption.cordoned_at)
+    drain_began_at = disruption.drain_started_at or disruption.cordoned_at
+    cordoned_at = max(disruption.cordoned_at, drain_began_at)
     return created_at > cordoned_at + CORDON_SEEN_WITHIN and not tolerates_drain_taint(pod)
 
 
@@ -58,10 +57,11 @@ def earliest_eviction(disruption: NodeDisruption, pod: Pod) -> datetime | None:
     if arrived_during_drain(disruption, pod):
         # A pod that came back 20 minutes into the drain is evicted at 40, and its replacement at 80.
         return created_at + max(EVICTED_AGAIN_AFTER, created_at - drain_began_at)
-    # Evict late enough that a replacement which comes back is recognized by its creation time: after the drain's start
-    # for ``arrived_during_drain``, and more than ``CORDON_SEEN_WITHIN`` past the cordon for ``arrived_despite_cordon``.
     if tolerates_drain_taint(pod):
+        # Its replacement is recognized only if it is dated after the drain's start.
         return drain_began_at + TIMESTAMP_PRECISION
     if created_at >= drain_began_at and disruption.cordoned_at is not None:
+        # It came at about the time of the cordon, so it may name the node, or kube-scheduler had not seen the cordon.
+        # Its replacement shows which, if it is dated clearly more than ``CORDON_SEEN_WITHIN`` after the cordon.
         return disruption.cordoned_at + 2 * CORDON_SEEN_WITHIN
     return None
