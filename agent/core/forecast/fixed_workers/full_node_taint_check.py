@@ -25,7 +25,10 @@ _USAGE_NOT_COUNTED: Final = "countUsedMemory is off"
 
 
 class FullWorkers:
-    """The full workers, according to one of two sources of usage. Each query returns sorted node names."""
+    """The full workers, according to one of two sources of usage. Each query returns sorted node names.
+
+    ``remaining`` includes ``untainted``, which includes ``awaiting_taint``.
+    """
 
     def __init__(self, snapshot_with_usage_as_requests: Snapshot) -> None:
         self._cluster = ClusterState.of(snapshot_with_usage_as_requests)
@@ -58,12 +61,12 @@ class FullWorkers:
 
     def awaiting_taint(self, removed_nodes: Collection[str]) -> list[NodeName]:
         """Return the remaining full workers that lack the memory taint, although a daemon would set it now."""
-        # The daemon does not know yet which nodes will be drained.
+        # Without ``removed_nodes``: the daemon sets its taints before it knows which nodes will be drained.
         exempt_now = workers_exempt_from_taint(self._cluster, self._full_names)
         return [name for name in self.untainted(removed_nodes) if name not in exempt_now]
 
     def exempt_after_removal(self, removed_nodes: Collection[str]) -> list[NodeName]:
-        """Return the full workers that will then get no taint, because all replicas would land on one other node."""
+        """Return the full workers that get no taint after the removal, as all replicas would land on one node."""
         return sorted(workers_exempt_from_taint(self._cluster, self._full_names, removed_nodes))
 
 
@@ -80,11 +83,11 @@ def why_untainted(
         return no_leader_message
     if not snapshot.pools:
         return "there is no NodePool"
-    workers = FullWorkers.measured_by_command(snapshot, measured)
-    if message := _describe_unmeasured(snapshot, workers.untainted(removed_nodes)):
+    seen_by_command = FullWorkers.measured_by_command(snapshot, measured)
+    if message := _describe_unmeasured(snapshot, seen_by_command.untainted(removed_nodes)):
         return message
     # The nodes must show the taint, because a running daemon may be too old to set it, or lack a permission.
-    overdue = workers.awaiting_taint(removed_nodes)
+    overdue = seen_by_command.awaiting_taint(removed_nodes)
     return f"the daemon has not tainted {format_node_names(overdue)}" if overdue else ""
 
 
@@ -95,27 +98,27 @@ def why_untainted_in_preview(snapshot: Snapshot, measured: MeasuredUsage, remove
     return _describe_unmeasured(snapshot, FullWorkers.measured_by_command(snapshot, measured).untainted(removed_nodes))
 
 
-def _describe_unmeasured(snapshot: Snapshot, full_workers: Collection[NodeName]) -> str:
+def _describe_unmeasured(snapshot: Snapshot, untainted_workers: Collection[NodeName]) -> str:
     """Return a message that names those of the command's full workers that the daemon does not see as full, or ""."""
-    known_names = set(FullWorkers.known_to_daemon(snapshot).remaining())
-    unmeasured = [name for name in full_workers if name not in known_names]
+    seen_by_daemon = set(FullWorkers.known_to_daemon(snapshot).remaining())
+    unmeasured = [name for name in untainted_workers if name not in seen_by_daemon]
     return f"the daemon cannot measure {format_node_names(unmeasured)}" if unmeasured else ""
 
 
 def describe_full_workers(snapshot: Snapshot, measured: MeasuredUsage, removed_nodes: Collection[str]) -> str:
     """Return a message that names the remaining full workers and says whether they are tainted, or else ""."""
-    workers = FullWorkers.measured_by_command(snapshot, measured)
-    worker_names = workers.remaining(removed_nodes)
+    seen_by_command = FullWorkers.measured_by_command(snapshot, measured)
+    worker_names = seen_by_command.remaining(removed_nodes)
     if not worker_names:
         return ""
     verb = "is" if len(worker_names) == 1 else "are"
     opening = f"{format_node_names(worker_names)} {verb} full, based on the memory usage of pods"
 
-    is_any_untainted = bool(workers.untainted(removed_nodes))
+    is_any_untainted = bool(seen_by_command.untainted(removed_nodes))
     if is_any_untainted and measured.why_untainted:
         return f"{opening}, and no taint keeps further pods away: {measured.why_untainted}"
     tainted = "will be tainted" if is_any_untainted else "tainted"
-    exception = _describe_exemptions(workers.exempt_after_removal(removed_nodes))
+    exception = _describe_exemptions(seen_by_command.exempt_after_removal(removed_nodes))
     return f"{opening}, and {tainted} {names.MEMORY_FULL_TAINT} to keep further pods away{exception}"
 
 
