@@ -23,23 +23,21 @@ def should_try_switchover(
     """Return whether the blocker is a PDB for which a switchover should be tried now."""
     if longhorn_replicas.has_unlocated_volume(cluster, candidate.node.name):
         return False  # Joinery cannot read Longhorn's replicas, and no cordon changes that
-    is_node_pod_pdb = blocker.kind is BlockerKind.NODE_POD_PDB
-
-    failed_switchover = failed_switchover_of(cluster, candidate)
-    if failed_switchover is not None:
-        # Try again only for a node pod, and only if the node has drifted or expired since. A failed attempt for
-        # consolidation must not delay an update of the node.
-        due_time_of = policy_of(reason).grace_period_start
-        due_at = due_time_of(candidate.claim) if due_time_of is not None else None
-        has_become_due_since = due_at is not None and failed_switchover.failed_at < due_at <= cluster.snapshot.now
-        return is_node_pod_pdb and has_become_due_since
-
-    if is_node_pod_pdb:
-        return True
-    # Joinery does not make a database switch its primary merely to save money.
-    if blocker.kind is not BlockerKind.PDB or policy_of(reason).is_consolidation:
+    failure = failed_switchover_of(cluster, candidate)
+    if blocker.kind is BlockerKind.NODE_POD_PDB:
+        # A failed attempt for consolidation must not delay an update of the node.
+        return failure is None or _has_become_due_since(cluster, candidate, reason, failure)
+    if blocker.kind is not BlockerKind.PDB or failure is not None:
         return False
-    return not has_pdb_with_unready_pods(cluster, candidate)
+    # Joinery does not make a database switch its primary merely to save money.
+    return not policy_of(reason).is_consolidation and not has_pdb_with_unready_pods(cluster, candidate)
+
+
+def _has_become_due_since(cluster: ClusterState, candidate: Candidate, reason: ReasonCode, failure: Backoff) -> bool:
+    """Return whether the reason is drift or expiration, and the node has drifted or expired since the failure."""
+    due_time_of = policy_of(reason).grace_period_start
+    due_at = due_time_of(candidate.claim) if due_time_of is not None else None
+    return due_at is not None and failure.failed_at < due_at <= cluster.snapshot.now
 
 
 def failed_switchover_of(cluster: ClusterState, candidate: Candidate) -> Backoff | None:
