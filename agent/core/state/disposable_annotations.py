@@ -8,6 +8,7 @@ These annotations cover what pods keep in memory, in emptyDirs and in hostPath d
 PersistentVolume: a user who marks a namespace because of its caches must not lose its database.
 """
 
+from collections.abc import Iterator
 from functools import cached_property
 from typing import Final, NamedTuple
 
@@ -78,7 +79,7 @@ class DisposableAnnotations:
         # owner is of a kind that Joinery does not watch, such as an Argo Rollout.
         name_without_hash = top.name.rpartition("-")[0] or top.name
         deployment = DataOwner(top.namespace, "Deployment", name_without_hash)
-        if deployment in self._watched_workloads:
+        if deployment in self._is_editable_by_workload:
             return deployment
         return DataOwner(top.namespace, "Workload", name_without_hash)  # stands for the unknown kind
 
@@ -113,7 +114,7 @@ class DisposableAnnotations:
         if not owner.name:
             return False
         # Only for a watched kind can Joinery tell that the workload is gone.
-        return owner.kind not in _WATCHED_KINDS or owner in self._watched_workloads
+        return owner.kind not in _WATCHED_KINDS or owner in self._is_editable_by_workload
 
     def marking_command(self, owner: DataOwner, data_location: str) -> Command:
         """Return the kubectl command that marks this workload, and no other, as disposable.
@@ -121,8 +122,7 @@ class DisposableAnnotations:
         ``data_location``, such as a path, is used in the warning about what the command allows to be lost.
         """
         loss = f"{data_location} of {owner}, at its next eviction"
-        is_editable = owner.kind == "Pod" or self._watched_workloads.get(owner, False)
-        if is_editable:
+        if owner.kind == "Pod" or self._is_editable_by_workload.get(owner, False):
             return mark_disposable(owner.kind.lower(), "-n", owner.namespace, owner.name, destroys=loss)
         # Joinery does not watch this kind, or an operator might undo an edit. So mark it from its Namespace.
         annotation = f"{names.DISPOSABLE_WORKLOAD_PREFIX}{owner.short_name}=true"
@@ -137,45 +137,40 @@ class DisposableAnnotations:
         return namespace in self._marked_by_namespaces or node_name in self._marked_nodes
 
     @cached_property
-    def _watched_workloads(self) -> dict[DataOwner, bool]:
-        """The workloads in the snapshot, each with whether it is editable: no controller would undo an annotation."""
-        snapshot = self._snapshot
-        is_editable = {}
-        for workload in (*snapshot.workloads.values(), *snapshot.stopped_workloads):
-            is_editable[_as_owner(workload.kind, workload.meta)] = not workload.owner_uid
-        for job in snapshot.jobs.values():
-            is_editable[_as_owner("Job", job.meta)] = not job.owner_uid
-        return is_editable
+    def _is_editable_by_workload(self) -> dict[DataOwner, bool]:
+        """The workloads in the snapshot, each with whether it has no controller that would undo an annotation."""
+        workloads = _workloads_and_jobs(self._snapshot)
+        return {_as_owner(kind, meta): not controller_uid for kind, meta, controller_uid in workloads}
 
     @cached_property
     def _marked_workloads(self) -> set[DataOwner]:
         """The workloads and Jobs that have the annotation themselves."""
-        snapshot = self._snapshot
-        workloads = (*snapshot.workloads.values(), *snapshot.stopped_workloads)
-        marked = {
-            _as_owner(workload.kind, workload.meta) for workload in workloads if is_annotated_disposable(workload.meta)
-        }
-        marked_jobs = {
-            _as_owner("Job", job.meta) for job in snapshot.jobs.values() if is_annotated_disposable(job.meta)
-        }
-        return marked | marked_jobs
+        workloads = _workloads_and_jobs(self._snapshot)
+        return {_as_owner(kind, meta) for kind, meta, _ in workloads if is_annotated_disposable(meta)}
 
     @cached_property
     def _marked_nodes(self) -> set[str]:
         """The names of the nodes that are marked themselves or by their NodePool."""
         snapshot = self._snapshot
-        is_marked_by_pool: dict[str | None, bool] = {
-            pool.name: is_annotated_disposable(pool.meta) for pool in snapshot.pools
-        }
+        existing_pools = {pool.name for pool in snapshot.pools}
+        marked_pools = {pool.name for pool in snapshot.pools if is_annotated_disposable(pool.meta)}
         node_names: set[str] = set()
         for node in snapshot.nodes:
-            if is_annotated_disposable(node.meta) or is_marked_by_pool.get(node.meta.labels.get(names.NODEPOOL)):
+            if is_annotated_disposable(node.meta) or node.meta.labels.get(names.NODEPOOL) in marked_pools:
                 node_names.add(node.name)
         # Once a NodePool is deleted, the copy of its annotation on its NodeClaims counts instead.
         for claim in snapshot.claims:
-            if was_pool_disposable(claim) and claim.pool not in is_marked_by_pool and claim.node_name:
+            if was_pool_disposable(claim) and claim.pool not in existing_pools and claim.node_name:
                 node_names.add(claim.node_name)
         return node_names
+
+
+def _workloads_and_jobs(snapshot: Snapshot) -> Iterator[tuple[str, Meta, str]]:
+    """Yield the kind, the metadata and the controller's UID (or "") of each workload and Job in the snapshot."""
+    for workload in (*snapshot.workloads.values(), *snapshot.stopped_workloads):
+        yield workload.kind, workload.meta, workload.owner_uid
+    for job in snapshot.jobs.values():
+        yield "Job", job.meta, job.owner_uid
 
 
 def _as_owner(kind: str, meta: Meta) -> DataOwner:
