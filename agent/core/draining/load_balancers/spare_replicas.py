@@ -29,11 +29,12 @@ class _DrainingReplica(NamedTuple):
 
 
 def may_stop_serving(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
-    """Return whether the workload can spare this local pod of a draining node, so that the node may be excluded."""
+    """Return whether the workload can spare this local pod. If not, the node's exclusion waits for the pod to move."""
     if released_pods.is_released(pod):
         # In a hand-over, a single replica has been released from its controller, and serves until its replacement does.
-        is_forbidden = _is_eviction_forbidden(cluster, pod)
-        return not is_forbidden and drain_hand_overs.released_pod_blocker(cluster, drain, pod) is None
+        if _is_eviction_forbidden(cluster, pod):
+            return False
+        return drain_hand_overs.released_pod_blocker(cluster, drain, pod) is None
     if not _is_free_to_move(cluster, drain, pod) or not is_serving_replica(cluster, pod):
         return False
     # All other replicas must serve, and at least one, so that the workload is never left without any.
@@ -47,14 +48,11 @@ def _replicas_that_keep_serving(cluster: ClusterState, drain: Drain, pod: Pod) -
     has_first_turn = can_wait_for_turn(cluster, drain.disruption) and not has_replica_ahead(cluster, drain, pod)
     if not has_first_turn:
         return in_service
-    # If the first did not count on those that wait behind it, two nodes would wait for each other. A replica that is
-    # earlier in the queue but cannot move keeps serving too, so it also counts.
-    waiting_behind = [
-        other.pod
-        for other in cluster.once(_draining_replicas, pod.owner_uid)
-        if can_wait_for_turn(cluster, other.disruption) and other.pod.node_name != pod.node_name
-    ]
-    return in_service + waiting_behind
+    # Only the first node counts on other draining nodes. If none did, they would wait for each other; if two did, both
+    # could stop serving. The others either come later or cannot move, so they keep serving meanwhile.
+    draining = cluster.once(_draining_replicas, pod.owner_uid)
+    on_other_nodes = (other for other in draining if other.pod.node_name != pod.node_name)
+    return in_service + [other.pod for other in on_other_nodes if can_wait_for_turn(cluster, other.disruption)]
 
 
 def _enough_take_requests(cluster: ClusterState, drain: Drain, replicas: list[Pod], needed_count: int) -> bool:
@@ -86,7 +84,7 @@ def can_wait_for_turn(cluster: ClusterState, disruption: NodeDisruption) -> bool
 
 
 def _is_free_to_move(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
-    """Return whether this cycle's plan has a node on which the pod could start now, and it may be evicted."""
+    """Return whether the pod could start elsewhere now, and may be evicted. All drains share one ``placements``."""
     return pod.key in drain.placements.ready_targets and not _is_eviction_forbidden(cluster, pod)
 
 
