@@ -5,11 +5,11 @@ or a Service with ``externalTrafficPolicy: Local``. Excluding its node from load
 as an eviction would. It is evicted after three stages:
 
 1. Replicas on other draining nodes that are earlier in the eviction order move first, unless they stall.
-2. The node's exclusion waits until load balancers use the new nodes, which is a timer. The pod waits with it.
+2. Load balancers get time to start using the nodes that take over. The pod and the exclusion both wait for it.
 3. The node is excluded, and load balancers get one ``reaction_time`` to stop using it.
 
-The exclusion can also wait for a local pod to move, for target groups to be read, or for another target. Those waits
-are no timers and may need this pod to move, so it does not join them. The two thus never wait for each other.
+The pod must never wait for an exclusion that waits for the pod. So stage 2 is the only one of the waits in
+``exclusion`` that the pod shares: time alone ends it, whereas the others may need this pod to move.
 
 For example, nodes A and B are draining, and each has one of two replicas. A's is first, and goes through stages 2 and
 3. B's is in stage 1 until A's replacement gets requests. With a single replica, the pod moves before the exclusion.
@@ -65,27 +65,28 @@ def _can_take_turns(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
 
 
 def _turn_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:
-    """Stage 1. The exclusion affects all local pods of the node, so each of their workloads must be ready for it."""
-    for local_pod in drain.pods_to_move:
-        if is_reached_via_own_node(cluster, local_pod) and is_serving_replica(cluster, local_pod):
-            # Each creation or deletion of one of the workload's pods is progress, and restarts the timeout.
-            stalls_at = last_change(replicas_of(cluster, local_pod.owner_uid), drain.began_at) + wait_timeout(cluster)
-            if cluster.snapshot.now < stalls_at and _awaits_other_replica(cluster, drain, local_pod):
-                message = f"pod {pod.key} keeps serving until its replicas on other nodes have finished moving"
-                return DrainBlocker(message, next_at=stalls_at)
+    """Stage 1: block while any local pod of the node awaits its turn, because the exclusion affects them all."""
+    message = f"pod {pod.key} keeps serving until its replicas on other nodes have finished moving"
+    for pod_on_node in drain.pods_to_move:
+        if not is_reached_via_own_node(cluster, pod_on_node) or not is_serving_replica(cluster, pod_on_node):
+            continue
+        # Each creation or deletion of one of the workload's pods is progress, and restarts the timeout.
+        stalls_at = last_change(replicas_of(cluster, pod_on_node.owner_uid), drain.began_at) + wait_timeout(cluster)
+        if cluster.snapshot.now < stalls_at and _awaits_other_replica(cluster, drain, pod_on_node):
+            return DrainBlocker(message, next_at=stalls_at)
     return None
 
 
 def _takeover_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainBlocker | None:
-    """Stage 2. ``holds_local_pods`` is True only for the timer."""
+    """Stage 2: block while the exclusion waits only for the time at which other nodes take over."""
     if not may_stop_serving(cluster, drain, pod):
-        return None  # by the same test, ``exclusion`` waits for this pod to move
+        return None  # the exclusion waits for this pod to move, so blocking it would be a deadlock
     wait = exclusion_wait(cluster, drain)
     return wait.blocker if wait is not None and wait.holds_local_pods else None
 
 
 def _reaction_blocker(cluster: ClusterState, drain: Drain, pod: Pod, excluded_at: datetime) -> DrainBlocker | None:
-    """Stage 3. It is skipped if the workload cannot spare the pod and the deadline is near."""
+    """Stage 3: block until requests end, unless the workload cannot spare the pod and the deadline is near."""
     requests_end_at = excluded_at + reaction_time(cluster)
     if cluster.snapshot.now >= requests_end_at:
         return None
