@@ -1,8 +1,10 @@
-"""Places the pods that already have a target node, before other pods can take that capacity.
+"""Places the pods that already have one of three kinds of target node, before other pods can take that capacity.
 
-A plan may have several scheduling runs, and a pod keeps the node that an earlier run has chosen. A pod also keeps the
-node that was launched for it. The rules about other pods, such as spread and anti-affinity, were checked when that
-choice was made. They are checked again only if the node is no longer set aside for the pod.
+1. The node that an earlier scheduling run of the same plan has chosen.
+2. The node that was launched for the pod (``intended_pods``), while it is set aside for the pod.
+3. That node afterward, if the pod has yet to move there and there is headroom to protect.
+
+Rules about other pods, such as anti-affinity, were checked when the target was chosen. Only kind 3 checks them again.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -12,7 +14,7 @@ from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.existing_nodes.node import ExistingNode, NodeStage
 from agent.core.scheduling.hostname_constraints import NO_HOST_RULE
 from agent.core.scheduling.input_and_result import SchedulingResult
-from agent.core.scheduling.topology.rules import Thresholds
+from agent.core.scheduling.topology.rules import Thresholds, TopologyRules
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 
@@ -24,14 +26,14 @@ def place_on_known_targets(
     placer.record_known_placements(_earlier_placements(decided, placer.groups, nodes))
 
     nominations = {pod.key: pod.nominated_node for pod in pods if pod.nominated_node is not None}
-    _place_on_promised_nodes(placer, nominations)
+    _place_on_set_aside_nodes(placer, nominations)
 
     # Headroom is spare capacity, which is kept free by placeholder pods. If evicted pods took it instead of their
     # replacement node, the headroom would be launched again, and the replacement would be removed as empty.
     # Without headroom, they are scheduled like any other pod.
     has_headroom = any(pod.placeholder_for is not None and pod.placeholder_for.is_headroom for pod in pods)
     if has_headroom:
-        _place_on_replacement_nodes(placer, {pod.key for pod in pods if pod.node_name is not None})
+        _place_on_replacement_nodes(placer, moving_pods={pod.key for pod in pods if pod.node_name is not None})
 
 
 def _earlier_placements(
@@ -56,7 +58,7 @@ def _earlier_placements(
     return node_by_pod
 
 
-def _place_on_promised_nodes(placer: PodPlacer, nominations: Mapping[PodKey, str]) -> None:
+def _place_on_set_aside_nodes(placer: PodPlacer, nominations: Mapping[PodKey, str]) -> None:
     """Place each waiting pod on the node that was launched for it, while that node is still set aside for the pod.
 
     That is while the node is starting, while it is booked for a ProvisioningRequest, or while ``nominations`` names
@@ -92,11 +94,14 @@ def _fits_ignoring_other_pods(group: PodGroup, node: ExistingNode) -> bool:
 def _fits_with_required_rules(placer: PodPlacer, group_index: int, node: ExistingNode) -> bool:
     """Return whether a pod of the group fits, and its required rules about other pods allow the node too."""
     group = placer.groups[group_index]
-    # A level says which preferences apply. The last has none, and is the index of ``group.required_level``.
-    level = placer.last_level(group_index)
-    rules = placer.topology_rules(group_index, level)
-    if not _fits_ignoring_other_pods(group, node) or not node.count_fitting(group, group.host_rules[level], limit=1):
-        return False
-    node_domains = tuple(map(node.domain, rules.keys))
-    # No affinity is waived: the pods that it selects must be in the node's domain already.
-    return rules.allows(node_domains, Thresholds(rules.global_minimums(), waived_selectors=frozenset()))
+    level_without_preferences = placer.last_level(group_index)
+    host_rule = group.host_rules[level_without_preferences]
+    topology_rules = placer.topology_rules(group_index, level_without_preferences)
+    fits_on_host = _fits_ignoring_other_pods(group, node) and node.count_fitting(group, host_rule, limit=1) > 0
+    return fits_on_host and _topology_allows(topology_rules, node)
+
+
+def _topology_allows(rules: TopologyRules, node: ExistingNode) -> bool:
+    # No affinity is waived: the pods that it selects must be in the node's domains, such as its zone, already.
+    thresholds = Thresholds(rules.global_minimums(), waived_selectors=frozenset())
+    return rules.allows(tuple(map(node.domain, rules.keys)), thresholds)
