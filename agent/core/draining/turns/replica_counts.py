@@ -50,7 +50,7 @@ class ReplicaCount(NamedTuple):
 
 
 class _State(Enum):
-    """What a pod contributes to its workload. A pod in one of the last three states is not expected to serve."""
+    """What a pod contributes to its workload. Only SERVING and AWAITED pods count as ``expected``."""
 
     SERVING = auto()
     AWAITED = auto()
@@ -98,18 +98,17 @@ def count_replicas(
     counts = Counter(status.state for status in statuses)
 
     stalls_at = last_change(replicas, context.first_drain_began_at) + wait_timeout(cluster)
+    possible_count = _possible_after_drain(replicas, counts)
+    # Beside a pod that stays Pending, a missing replacement is no sign that the new nodes are at fault.
+    awaits_replacement = replicas.lacks_replacement and not _has_lasting_pending_pod(counts)
     return ReplicaCount(
-        expected=_expected_now(replicas, counts),
+        expected=possible_count - counts[_State.SPREAD_BLOCKED] - counts[_State.TIMED_OUT],
         serving=counts[_State.SERVING],
-        is_single=_possible_after_drain(replicas, counts) <= 1,
-        is_halted=replicas.lacks_replacement and not _has_lasting_pending_pod(counts) and stalls_at <= now,
+        is_single=possible_count <= 1,
+        is_halted=awaits_replacement and stalls_at <= now,
         stalls_at=stalls_at,
         changes_at=earliest_after(now, *(status.changes_at for status in statuses)),
     )
-
-
-def _expected_now(replicas: WorkloadReplicas, counts: Counter[_State]) -> int:
-    return _possible_after_drain(replicas, counts) - counts[_State.SPREAD_BLOCKED] - counts[_State.TIMED_OUT]
 
 
 def _possible_after_drain(replicas: WorkloadReplicas, counts: Counter[_State]) -> int:
@@ -144,22 +143,21 @@ def _status_of(cluster: ClusterState, context: _Context, pod: Pod) -> _Status:
 
 
 def _is_awaited_indefinitely(cluster: ClusterState, context: _Context, pod: Pod, created_at: datetime) -> bool:
-    """Return whether a pod that does not serve never times out: it is ending, vital, or may be broken by a drain."""
-    if not is_active(pod):
-        return True  # its replacement is awaited
-    if is_unready_statefulset_pod(pod) and not context.leaves_pods_pending:
-        return True  # it may be needed for a quorum, which is moot only if members are left pending anyway
-    if not pod.ready and _has_recovered_from_evictions(context.replicas):
-        return False  # for example, 2 of 3 were Ready before and are now, so the drain has not broken the third
+    """Return whether a pod that does not serve never times out."""
+    is_ending = not is_active(pod)  # its replacement is awaited
+    # A quorum is moot if members are left pending anyway.
+    may_be_needed_for_quorum = is_unready_statefulset_pod(pod) and not context.leaves_pods_pending
+    return is_ending or may_be_needed_for_quorum or _may_be_broken_by_drain(cluster, context, pod, created_at)
+
+
+def _may_be_broken_by_drain(cluster: ClusterState, context: _Context, pod: Pod, created_at: datetime) -> bool:
+    has_workload_recovered = bool(context.replicas.moves) and not context.replicas.lacks_replacement
+    if has_workload_recovered and not pod.ready:
+        return False  # for example, 2 of 3 were Ready before the evictions and are now, so they did not break the third
     if created_at >= context.first_drain_began_at:
         return True  # it may have failed because of this drain
     # An earlier drain may have broken its replacement pod, unless that pod's node has left the load balancers since.
     return context.replicas.is_replacement(pod) and not is_cut_off_from_load_balancers(cluster, pod)
-
-
-def _has_recovered_from_evictions(replicas: WorkloadReplicas) -> bool:
-    """Return whether Joinery has recently evicted pods of the workload, and as many are Ready again as before."""
-    return bool(replicas.moves) and not replicas.lacks_replacement
 
 
 def _waiting_since(cluster: ClusterState, pod: Pod, created_at: datetime) -> datetime:
