@@ -6,6 +6,8 @@ until it opens, unless they fit on other nodes.
 A PodDisruptionBudget (PDB) may allow a node's drain only because some of its pods can start on nodes that stay. Such a
 node, the *priority node*, is drained first and alone. Otherwise kube-scheduler could give the capacity to the pods of
 other nodes. A node with a deadline (from terminationGracePeriod) does not wait, because its drain ends in any case.
+
+For example, a PDB needs 1 of 2 replicas, and both are on node A. If one fits on a node that stays, A can get priority.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -34,19 +36,18 @@ class EvictionTurns:
     """Decides which nodes may be drained together.
 
     The caller drains ``priority_node``, if there is one. For each other node it asks ``find_blocker``, and calls
-    ``add`` if it drains the node.
+    ``add`` if it drains the node. The priority node needs no ``add``: beside it, no PDB is checked here.
     """
 
     def __init__(
         self, plan: DisruptionPlanBuilder, draining_nodes: Iterable[NodeName], unblocked: Sequence[Candidate]
     ) -> None:
-        """``unblocked`` are the nodes to close that nothing blocks, unless some of their pods cannot stay pending."""
+        """Choose ``priority_node`` from ``unblocked``, the nodes to close that have no blocker yet, by simulations."""
         cluster = self._cluster = plan.cluster
         draining_pods: list[Pod] = []
         for name in sorted(draining_nodes):
             draining_pods += filter(is_reschedulable, cluster.pods_by_node.get(name, ()))
-        self._evicted_by_pdb: dict[str, list[Pod]] = {}
-        self.add(draining_pods)
+        self._evicted_by_pdb = pods_counted_by_pdbs(cluster, draining_pods)
 
         # If a PDB cannot spare all of these pods at once, some must start elsewhere. One drain at a time may need that.
         earlier_drains_need_capacity = find_violated_pdb(cluster, draining_pods) is not None
@@ -63,14 +64,11 @@ class EvictionTurns:
 
     def find_blocker(self, candidate: Candidate) -> DisruptionBlocker | None:
         """Return a blocker if the node has to wait for the pods of other nodes, else None."""
-        if (
-            not self._is_capacity_taken
-            and find_violated_pdb(self._cluster, candidate.pods, self._evicted_by_pdb) is None
-        ):
+        must_wait = self._is_capacity_taken or find_violated_pdb(self._cluster, candidate.pods, self._evicted_by_pdb)
+        if not must_wait:
             return None
-        has_deadline = blocker_override_deadline(self._cluster, candidate, CLOSED) is not None
-        if has_deadline:
-            return None
+        if blocker_override_deadline(self._cluster, candidate, CLOSED) is not None:
+            return None  # its drain ends in any case
         message = "the pods of other nodes are evicted first"
         return DisruptionBlocker(f"NodePool {candidate.pool.name}", message, kind=BlockerKind.REPLICAS)
 
@@ -83,8 +81,8 @@ def _find_priority_node(
     closing_names = {c.node.name for c in unblocked}
     needing_capacity = (c for c in unblocked if not _can_stay_pending(cluster, c, c.pods))
     eligible = [c for c in needing_capacity if _may_become_priority_node(plan, c, pdbs_of_drains)]
-    smallest_requests_first = sorted(eligible, key=lambda c: c.disturbance)
-    for candidate in smallest_requests_first[:_MAX_SIMULATIONS]:
+    least_disturbing_first = sorted(eligible, key=lambda c: c.disturbance)
+    for candidate in least_disturbing_first[:_MAX_SIMULATIONS]:
         simulation = plan.simulate([candidate], CLOSED, excluded_targets=closing_names)
         pending_pods = [pod for pod in candidate.pods if pod.key in simulation.unschedulable_pods]
         if _can_stay_pending(cluster, candidate, pending_pods):
