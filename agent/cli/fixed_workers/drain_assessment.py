@@ -210,7 +210,8 @@ def _memory_risk_cause_and_fix(
         )
     else:
         fix = Instruction(
-            "Or install metrics-server, so that the daemon knows the pods' memory usage; see docs/workloads/memory.md."
+            "Or install metrics-server, so that the daemon knows the pods' memory usage; "
+            "see docs/workloads/metrics-server.md."
         )
     return "the daemon does not know the actual memory usage, which can exceed the memory requests", fix
 
