@@ -104,10 +104,11 @@ def test_the_table_has_every_case() -> None:
 
 
 def test_every_data_location_code_is_documented() -> None:
-    assert quoted([row[1] for row in rows("Workloads", "reference/json.md")]) >= {one.code for one in DataLocation}
+    explained = rows("Workloads", "reference/json-workloads.md")
+    assert quoted([row[1] for row in explained]) >= {one.code for one in DataLocation}
 
 
 def test_every_field_of_the_json_is_explained() -> None:
-    printed, explained = document(answer()), rows("Workloads", "reference/json.md")
+    printed, explained = document(answer()), rows("Workloads", "reference/json-workloads.md")
     assert quoted([row[0] for row in explained]) == set(printed)
     assert quoted([row[1] for row in explained]) >= {*printed["saving"], *printed["data"]}
