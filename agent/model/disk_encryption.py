@@ -10,7 +10,7 @@ from typing import Final
 KMS_KEY_ADVICE: Final = (
     "EC2 is probably not allowed to use the KMS key of the instance's EBS volumes, which is the EC2NodeClass's "
     "kmsKeyID or else the account's default key for EBS; enable that key and let the daemon's role use it "
-    "(docs/operate/security.md, Encrypted disks), or set ebs.encrypted: false in the EC2NodeClass's "
+    "(docs/operate/iam.md, Encrypted disks), or set ebs.encrypted: false in the EC2NodeClass's "
     "blockDeviceMappings"
 )
 

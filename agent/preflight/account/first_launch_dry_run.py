@@ -297,7 +297,7 @@ def _kms_key_findings(class_name: str, spec: EC2NodeClassSpec) -> Iterator[Findi
     for key in sorted(keys):
         message = f"{class_name}: Joinery cannot check whether it is allowed to encrypt disks with the KMS key {key}"
         fix = (
-            "see docs/operate/security.md, Encrypted disks; without those permissions, instances terminate at once "
+            "see docs/operate/iam.md, Encrypted disks; without those permissions, instances terminate at once "
             "(Client.InternalError)"
         )
         yield Finding(CHECK, "unknown", message, fix)
