@@ -125,6 +125,6 @@ def test_the_spread_constraints_give_two_replicas_two_nodes() -> None:
 
 
 def test_the_pod_of_the_gpu_page_gets_a_node_of_its_pool() -> None:
-    pool, job = (example_under("nodes/gpu.md", "Create the NodePool", number) for number in (0, 1))
-    node_class = example_under("nodes/gpu.md", "Create the EC2NodeClass")
+    pool, job = (example_under("nodes/gpu.md", "3. Create the NodePool", number) for number in (0, 1))
+    node_class = example_under("nodes/gpu.md", "2. Create the EC2NodeClass")
     assert [one["nodePool"] for one in launches(pool, node_class, job)] == ["gpu"]

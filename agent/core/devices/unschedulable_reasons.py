@@ -22,7 +22,7 @@ _ALLOCATION_MODE_ADVICE: Final = (
     f"excludes, and one ResourceClaim can hold at most {MAX_DEVICES_PER_CLAIM} devices; use allocationMode ExactCount "
     "with a count instead"
 )
-_OVERLAY_ADVICE: Final = "a NodeOverlay can describe more devices (docs/nodes/gpu.md)"
+_OVERLAY_ADVICE: Final = "a NodeOverlay can describe more devices (docs/nodes/dra-devices.md)"
 
 
 def explain_no_instance_type(

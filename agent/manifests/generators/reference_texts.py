@@ -72,7 +72,7 @@ spec:
   percentage: 20
 ```""",
     "ProvisioningRequest": """\
-Usually, the job queue [Kueue](../nodes/gpu.md#start-all-pods-together-with-kueue) creates it. For example, for a
+Usually, the job queue [Kueue](../nodes/kueue.md) creates it. For example, for a
 training job with eight pods:
 
 1. Kueue creates a request for eight pods.
@@ -116,7 +116,7 @@ Set them in these fields:""",
 ### Kubelet
 
 New nodes reserve 512Mi of memory for the system by default. Kubelet flags and drop-in files on the node
-[override](../nodes/images.md#kubelet-configuration) `spec.kubelet`.
+[override](../nodes/kubelet.md#which-setting-wins) `spec.kubelet`.
 
 `maxPods`, and the values in `kubeReserved` and `systemReserved`, can be CEL expressions. For example,
 `maxPods: "min(110, vcpus * 15)"` allows 30 pods on two vCPUs. The variables are `instance_type`, `vcpus`, `memory_mib`,

@@ -112,7 +112,7 @@ def _advice_for_missing_resource(
     if kind is DeviceResource.DEVICE_CLASS:
         return (
             "the DeviceClass that the pod requests is missing, or no type is known to have such devices "
-            "(docs/nodes/gpu.md)"
+            "(docs/nodes/dra.md)"
         )
     if not class_offerings.has_resource(resource_index):
         return (
