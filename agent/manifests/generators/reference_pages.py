@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from agent.manifests.generators.crds import Crd, object_schema
-from agent.manifests.generators.reference_texts import CONDITIONS, INTRODUCTIONS, SUBSECTIONS
+from agent.manifests.generators.reference_texts import CONDITIONS, INTRODUCTIONS, SPEC_NOTES, SUBSECTIONS
 from agent.manifests.userdata_checks.ami_families import AMI_FAMILIES, AmiFamily
 
 Schema = dict[str, Any]
@@ -73,6 +73,7 @@ def reference_page(spec: Crd) -> str:
         "",
         "## spec",
         *_tables(root["properties"]["spec"], "spec", SUBSECTIONS.get(spec.kind, {})),
+        *(["", SPEC_NOTES[spec.kind]] if spec.kind in SPEC_NOTES else []),
         "",
         "## status",
         *_tables(root["properties"]["status"], "status", {}),

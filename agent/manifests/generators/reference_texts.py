@@ -4,7 +4,8 @@ from typing import Final
 
 INTRODUCTIONS: Final = {
     "NodePool": """\
-This one launches On-Demand instances, up to 100 vCPUs in total:
+This one launches On-Demand instances, up to 100 vCPUs in total. Its *budgets* let Joinery remove 20% of the nodes at
+once, but no underutilized or outdated ones on weekdays from 08:00 to 18:00 UTC:
 
 ```yaml
 apiVersion: karpenter.sh/v1
@@ -17,6 +18,14 @@ spec:
       requirements:
       - {key: karpenter.sh/capacity-type, operator: In, values: [on-demand]}
   limits: {cpu: 100}
+  disruption:
+    consolidateAfter: 10m
+    budgets:
+    - nodes: "20%"
+    - nodes: "0"
+      reasons: [Underutilized, Drifted]
+      schedule: "0 8 * * mon-fri"
+      duration: 10h
 ```
 
 To *disrupt* a node is to drain and remove it. Joinery does so to save money (*consolidation*), because the node is too
@@ -72,40 +81,56 @@ spec:
   percentage: 20
 ```""",
     "ProvisioningRequest": """\
-Usually, the job queue [Kueue](../nodes/kueue.md) creates it. For example, for a
-training job with eight pods:
+Usually, the job queue [Kueue](../nodes/kueue.md) creates it. This one requests nodes for eight pods:
 
-1. Kueue creates a request for eight pods.
-2. Joinery launches the missing nodes, and keeps them cordoned so that other pods cannot take them.
-3. When all nodes are ready, Joinery sets the condition `Provisioned`, and reserves them for ten minutes.
-4. Kueue starts the job, and Joinery uncordons the nodes for its pods.
+```yaml
+apiVersion: v1
+kind: PodTemplate
+metadata: {name: trainer}
+template:
+  spec:
+    containers:
+    - {name: trainer, image: registry.example.com/trainer:1, resources: {requests: {cpu: 2}}}
+---
+apiVersion: autoscaling.x-k8s.io/v1
+kind: ProvisioningRequest
+metadata: {name: train}
+spec:
+  provisioningClassName: best-effort-atomic-scale-up.autoscaling.x-k8s.io
+  parameters: {ValidUntilSeconds: "3600"}
+  podSets:
+  - {podTemplateRef: {name: trainer}, count: 8}
+```
 
-You cannot edit a request's `spec`. Create a new request instead.""",
+After you apply this example:
+
+1. Joinery launches the missing nodes, and keeps them cordoned so that other pods cannot take them.
+2. When all nodes are ready, Joinery sets the condition `Provisioned`, and reserves them for ten minutes.
+3. You or Kueue create the pods, annotated `autoscaling.x-k8s.io/consume-provisioning-request: train`.
+4. Joinery sees those pods, and uncordons the nodes.
+
+If the pods do not appear in time, Joinery uncordons the nodes, and may remove them like any empty node.
+
+You cannot edit a request's `spec`.""",
 }
 """By kind: the Markdown that follows the kind's one-sentence description."""
 
 SUBSECTIONS: Final = {
     "NodePool": {
-        "template": "### Node template",
+        "template": """\
+### Node template
+
+See also [Labels](labels.md) and [EC2NodeClass](ec2nodeclass.md).""",
+        "template.spec.expireAfter": """\
+### Expiration and drain deadline
+
+When `terminationGracePeriod` runs out, **Joinery deletes a node's pods despite PodDisruptionBudgets and
+`karpenter.sh/do-not-disrupt`.** It still keeps a node that has [data](../workloads/data.md), such as a local
+PersistentVolume. The period starts when the node drifts or expires. For other removals, it starts with the drain.
+
+Editing either field replaces existing nodes, which keep their old values until then.""",
         "disruption": "### Node removal",
         "limits": "### Size and priority",
-    },
-    "ProvisioningRequest": {
-        "provisioningClassName": """\
-### Class and parameters
-
-| Class | What Joinery does |
-|---|---|
-| `best-effort-atomic-scale-up.autoscaling.x-k8s.io` | Launches all missing nodes, or none. |
-| `check-capacity.autoscaling.x-k8s.io` | Launches nothing, and waits until the pods fit on existing nodes. |
-
-| Parameter | Effect |
-|---|---|
-| `ValidUntilSeconds: "3600"` | The request fails unless it is provisioned within 3,600 seconds of its creation. |
-| `noRetry: "true"` | A `check-capacity` request fails immediately instead of waiting. |
-| `processorInstance: NAME` | Joinery leaves the request to another autoscaler. |
-
-Set them in these fields:""",
     },
     "EC2NodeClass": {
         "amiFamily": "### Image",
@@ -128,6 +153,27 @@ A launch offers EC2 only types whose results are equal.""",
     },
 }
 """By kind and field of the spec: the Markdown that starts a new table at that field."""
+
+SPEC_NOTES: Final = {
+    "ProvisioningRequest": """\
+### Classes
+
+| `spec.provisioningClassName` | What Joinery does |
+|---|---|
+| `best-effort-atomic-scale-up.autoscaling.x-k8s.io` | Launches all missing nodes. If EC2 supplies only some, Joinery \
+terminates them. |
+| `check-capacity.autoscaling.x-k8s.io` | Launches nothing, and waits until the pods fit on existing nodes. |
+| Any other | Ignores the request. |
+
+### Parameters
+
+| In `spec.parameters` | Effect |
+|---|---|
+| `ValidUntilSeconds: "3600"` | The request fails unless it is provisioned within 3,600 seconds of its creation. |
+| `noRetry: "true"` | A `check-capacity` request fails immediately instead of waiting. |
+| `processorInstance: NAME` | Whatever the name, Joinery leaves the request to another autoscaler. |""",
+}
+"""By kind: the Markdown that follows the tables of the spec."""
 
 _CONDITION_HEADER: Final = "| Condition | True when |\n|---|---|\n"
 CONDITIONS: Final = {

@@ -61,8 +61,8 @@ class Budget(SpecModel):
     duration: BudgetDuration | None = None
     """How long the budget then stays active, such as `10h`. Set it together with `schedule`."""
     reasons: Annotated[tuple[BudgetReason, ...], Field(max_length=50)] | None = None
-    """Which disruptions the budget limits. `Underutilized` and `Empty` mean consolidation, and `Unhealthy` means
-    replacing broken nodes. Default: all except `Unhealthy`. An empty list matches none."""
+    """Which removals the budget limits: `Underutilized` and `Empty` (consolidation), `Drifted` (drift) or `Unhealthy`
+    (replacing broken nodes). Default: all except `Unhealthy`. An empty list matches none."""
 
     RULES = (
         CrossFieldRule(
@@ -82,7 +82,8 @@ class Disruption(SpecModel):
     disables consolidation."""
     consolidation_policy: Literal["WhenEmpty", "WhenEmptyOrUnderutilized", "Balanced"] = "WhenEmptyOrUnderutilized"
     """`WhenEmpty` removes only nodes that run nothing but DaemonSet pods. `WhenEmptyOrUnderutilized` also moves pods to
-    cheaper nodes. So does `Balanced`, but it requires about three times the saving per evicted pod."""
+    cheaper nodes. `Balanced` moves pods less often: evicting 20% of the NodePool's pods must save about 10% of its
+    cost, instead of 3%."""
     budgets: tuple[Budget, ...] = Field(
         default_factory=lambda: (Budget(),), max_length=50, json_schema_extra={"default": [{"nodes": "10%"}]}
     )
@@ -112,18 +113,16 @@ class TemplateSpec(SpecModel):
     node_class_ref: NodeClassRef
     """The EC2NodeClass that configures the instances."""
     requirements: tuple[PoolRequirement, ...] = Field(max_length=100)
-    """Conditions on labels that every new node must meet. An empty list is valid, and allows Spot instances."""
+    """Conditions on labels that every new node must meet. An empty list allows any instance, including Spot."""
     taints: tuple[Taint, ...] = Field(default=(), max_length=100)
     """Permanent taints of the nodes."""
     startup_taints: tuple[Taint, ...] = Field(default=(), max_length=100)
     """Taints that your own DaemonSet removes once it has prepared the node. Pods need not tolerate them."""
     expire_after: DurationOrNever = "720h"
-    """Age at which Joinery replaces a node, or `Never`. Budgets do not limit how many nodes expire at once. To postpone
-    expiration during certain hours, schedule a budget of `"0"` for `Drifted`."""
+    """Age at which Joinery replaces a node, or `Never`. Expiration ignores disruption budgets, except that it waits
+    during a scheduled budget of `"0"` for `Drifted`."""
     termination_grace_period: Duration | None = None
-    """How long pods may block a node's removal, such as `48h`. Joinery then deletes them despite PodDisruptionBudgets,
-    but still keeps a node that has local data. The time starts when the node drifts or expires. For other removals, it
-    starts with the drain. Existing nodes keep their old value after an edit. Default: no limit."""
+    """How long pods may block a node's removal before Joinery deletes them, such as `48h`. Default: no limit."""
 
     RULES = (DISTINCT_TAINTS_RULE,)
 
@@ -145,7 +144,7 @@ class NodePoolSpec(SpecModel):
     disruption: Disruption = Field(
         default_factory=Disruption, json_schema_extra={"default": {"consolidateAfter": "0s"}}
     )
-    """When its nodes may be disrupted."""
+    """When Joinery may remove nodes."""
     limits: dict[str, Quantity] = Field(default_factory=dict)
     """Maximum totals for the NodePool, such as `{cpu: 100, memory: 400Gi, nodes: 10}`. At a limit, further pods stay
     pending. Joinery's cluster-wide settings `maxNodes` and `maxPricePerHour` also apply."""
@@ -185,7 +184,7 @@ class NodePoolStatus(StatusModel):
     nodes: Integer = Field(0, json_schema_extra={"format": "int64", "default": 0})
     """Number of nodes in the NodePool."""
     observed_generation: Integer | None = OBSERVED_GENERATION
-    """The `metadata.generation` that Joinery last processed, or -1."""
+    """The `metadata.generation` that Joinery last processed; initially -1."""
     node_class_observed_generation: Integer | None = Field(None, json_schema_extra={"format": "int64"})
     """The same for the EC2NodeClass."""
     conditions: Conditions = CONDITION_LIST
