@@ -104,11 +104,13 @@ def test_the_table_has_every_case() -> None:
 
 
 def test_every_data_location_code_is_documented() -> None:
-    explained = rows("Workloads", "reference/json-workloads.md")
-    assert quoted([row[1] for row in explained]) >= {one.code for one in DataLocation}
+    explained = Page(ROOT / "docs/reference/json-workloads.md").text.partition("# Values of `where`\n")[2]
+    assert quoted([explained]) >= {one.code for one in DataLocation}
 
 
 def test_every_field_of_the_json_is_explained() -> None:
-    printed, explained = document(answer()), rows("Workloads", "reference/json-workloads.md")
-    assert quoted([row[0] for row in explained]) == set(printed)
-    assert quoted([row[1] for row in explained]) >= {*printed["saving"], *printed["data"]}
+    [sample] = Page(ROOT / "docs/reference/json-workloads.md").json_samples()
+    printed, [explained] = document(answer()), sample["workloads"]
+    assert set(explained) == set(printed)
+    assert set(explained["saving"]) == set(printed["saving"])
+    assert set(explained["data"]) == set(printed["data"])
