@@ -140,14 +140,13 @@ Editing either field replaces existing nodes, which keep their old values until 
         "kubelet": """\
 ### Kubelet
 
-New nodes reserve 512Mi of memory for the system by default. Kubelet flags and drop-in files on the node
-[override](../nodes/kubelet.md#which-setting-wins) `spec.kubelet`.
+Kubelet flags and drop-in files on the node [override](../nodes/kubelet.md#which-setting-wins) `spec.kubelet`.
 
 `maxPods`, and the values in `kubeReserved` and `systemReserved`, can be CEL expressions. For example,
 `maxPods: "min(110, vcpus * 15)"` allows 30 pods on two vCPUs. The variables are `instance_type`, `vcpus`, `memory_mib`,
 `default_enis`, `ips_per_eni` and `max_pods`. A result counts as millicores for `cpu`, MiB for `memory` and GiB for
 `ephemeral-storage`. If an expression fails for an instance type, Joinery does not launch that type.
-A launch offers EC2 only types whose results are equal.""",
+Each launch chooses among types with the same result.""",
         "blockDeviceMappings": "### Disks",
         "networkInterfaces": "### Networking and other instance options",
     },
