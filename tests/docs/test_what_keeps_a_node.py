@@ -29,7 +29,7 @@ CASES: dict[str, dict[str, Any]] = {
     "a pod whose PodDisruptionBudget allows no eviction": {"cluster": {"pdbs": (guard(),)}},
     "a Job or CI runner that must finish": {"pod": {"restart_policy": "Never"}},
     "a pod annotated `karpenter.sh/do-not-disrupt`": {"pod_annotations": KEEP},
-    "that annotation on the node itself": {"node_annotations": KEEP},
+    "its own annotation `karpenter.sh/do-not-disrupt`": {"node_annotations": KEEP},
     "a long-running pod without a controller": {"pod": {"owner_kind": "", "owner_uid": ""}},
     'a NodePool whose disruption budget is always `"0"`': {"pool": {"budgets": (DisruptionBudget(nodes="0"),)}},
 }

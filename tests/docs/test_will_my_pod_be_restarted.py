@@ -31,7 +31,7 @@ CASES: dict[str, list[dict[str, Any]]] = {
     "an EBS volume": [{"claims": ("data",)}],
     "the strategy `Recreate`": [{"may_surge": False}],
     "`Recreate` and a shared volume": [{"may_surge": False, "recreates": True, "writes_to_network_volume": True}],
-    "hand-overs disabled in Joinery's settings": [{"hand_over": False}],
+    "Joinery's setting `handOver: false`": [{"hand_over": False}],
     "no Service": [{"services": ()}],
     "a Deployment or StatefulSet with several replicas": [{"replicas": 2}, STATEFUL | {"replicas": 3}],
     "a StatefulSet with one replica and an EBS volume": [STATEFUL | {"claims": ("data",)}],

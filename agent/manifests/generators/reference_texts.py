@@ -5,7 +5,7 @@ from typing import Final
 INTRODUCTIONS: Final = {
     "NodePool": """\
 This one launches On-Demand instances, up to 100 vCPUs in total. Its *budgets* let Joinery remove 20% of the nodes at
-once, but no underutilized or outdated ones on weekdays from 08:00 to 18:00 UTC:
+once, but no underutilized or drifted ones on weekdays from 08:00 to 18:00 UTC:
 
 ```yaml
 apiVersion: karpenter.sh/v1
@@ -124,12 +124,22 @@ See also [Labels](labels.md) and [EC2NodeClass](ec2nodeclass.md).""",
         "template.spec.expireAfter": """\
 ### Expiration and drain deadline
 
-When `terminationGracePeriod` runs out, **Joinery deletes a node's pods despite PodDisruptionBudgets and
-`karpenter.sh/do-not-disrupt`.** It still keeps a node that has [data](../workloads/data.md), such as a local
-PersistentVolume. The period starts when the node drifts or expires. For other removals, it starts with the drain.
+`expireAfter` limits a node's age, and `terminationGracePeriod` how long pods can block its removal. After that period,
+**Joinery deletes pods despite PodDisruptionBudgets and `karpenter.sh/do-not-disrupt`,** unless the node has
+[local data](../workloads/data.md). Editing either field replaces existing nodes, which keep their old values until
+they are replaced.""",
+        "disruption": """\
+### Node removal
 
-Editing either field replaces existing nodes, which keep their old values until then.""",
-        "disruption": "### Node removal",
+| Reason | Limited by | `terminationGracePeriod` starts |
+|---|---|---|
+| `Empty`, `Underutilized` (consolidation) | Budgets | With the drain |
+| `Drifted` | Budgets | When the node drifts |
+| Expiration | Only a scheduled `"0"` budget for `Drifted` | When the node expires |
+| `Unhealthy` (broken nodes) | Only budgets that list it. Stops if over 20% of nodes are unhealthy. | With the drain |
+
+The more pods a consolidation evicts, the more it must save. For each 10% of the NodePool's pods,
+`WhenEmptyOrUnderutilized` must save about 1.5% of the NodePool's cost, and `Balanced` 5%.""",
         "limits": "### Size and priority",
     },
     "EC2NodeClass": {
@@ -160,7 +170,7 @@ SPEC_NOTES: Final = {
 | `spec.provisioningClassName` | What Joinery does |
 |---|---|
 | `best-effort-atomic-scale-up.autoscaling.x-k8s.io` | Launches all missing nodes. If EC2 supplies only some, Joinery \
-terminates them. |
+terminates them and retries. |
 | `check-capacity.autoscaling.x-k8s.io` | Launches nothing, and waits until the pods fit on existing nodes. |
 | Any other | Ignores the request. |
 

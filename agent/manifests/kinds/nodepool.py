@@ -61,8 +61,7 @@ class Budget(SpecModel):
     duration: BudgetDuration | None = None
     """How long the budget then stays active, such as `10h`. Set it together with `schedule`."""
     reasons: Annotated[tuple[BudgetReason, ...], Field(max_length=50)] | None = None
-    """Which removals the budget limits: `Underutilized` and `Empty` (consolidation), `Drifted` (drift) or `Unhealthy`
-    (replacing broken nodes). Default: all except `Unhealthy`. An empty list matches none."""
+    """Which removals the budget limits. Default: all except `Unhealthy`. An empty list matches none."""
 
     RULES = (
         CrossFieldRule(
@@ -81,9 +80,8 @@ class Disruption(SpecModel):
     """How long Joinery waits, after a pod is added to or removed from a node, before consolidating that node. `Never`
     disables consolidation."""
     consolidation_policy: Literal["WhenEmpty", "WhenEmptyOrUnderutilized", "Balanced"] = "WhenEmptyOrUnderutilized"
-    """`WhenEmpty` removes only nodes that run nothing but DaemonSet pods. `WhenEmptyOrUnderutilized` also moves pods to
-    cheaper nodes. `Balanced` moves pods less often: evicting 20% of the NodePool's pods must save about 10% of its
-    cost, instead of 3%."""
+    """`WhenEmpty` removes only nodes that run nothing but DaemonSet pods. The others also move pods to cheaper nodes,
+    `Balanced` less often."""
     budgets: tuple[Budget, ...] = Field(
         default_factory=lambda: (Budget(),), max_length=50, json_schema_extra={"default": [{"nodes": "10%"}]}
     )
@@ -119,8 +117,7 @@ class TemplateSpec(SpecModel):
     startup_taints: tuple[Taint, ...] = Field(default=(), max_length=100)
     """Taints that your own DaemonSet removes once it has prepared the node. Pods need not tolerate them."""
     expire_after: DurationOrNever = "720h"
-    """Age at which Joinery replaces a node, or `Never`. Expiration ignores disruption budgets, except that it waits
-    during a scheduled budget of `"0"` for `Drifted`."""
+    """Age at which Joinery replaces a node, or `Never`."""
     termination_grace_period: Duration | None = None
     """How long pods may block a node's removal before Joinery deletes them, such as `48h`. Default: no limit."""
 
