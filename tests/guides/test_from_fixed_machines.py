@@ -36,7 +36,7 @@ PAGE = Page(ROOT / "docs/start/install.md")
 README = Page(ROOT / "README.md")
 _, INSTALL, _, FIRST_NODE = map(str.splitlines, PAGE.blocks("sh"))
 WRITE, RUN, [TERMINATE], BACK = map(str.splitlines, Page(ROOT / "docs/start/replace-workers.md").blocks("sh"))
-_, _, IMPORT = map(str.splitlines, Page(ROOT / "docs/start/install-manually.md").blocks("sh"))
+_, _, IMPORT, APPLY, _ = map(str.splitlines, Page(ROOT / "docs/start/install-manually.md").blocks("sh"))
 EMPTY = WRITE + RUN
 OLD = ("worker-ai", "worker-storage")
 SCREEN = 30
@@ -303,7 +303,7 @@ def test_guide_and_a_second_step_each_lower_the_cost_of_the_readme_example_as_pr
     assert team.bill() == before
 
     # And to the end, with the commands of an installation by hand. The script's edits are still in place.
-    *_, said = team.play([*IMPORT[:-1], script])
+    *_, said = team.play([*IMPORT, *APPLY, script])
     assert team.bill() > before, "the emptied workers still cost money"
     team.give_back(said)
     team.wait("the moved pods", lambda: team.is_at_rest(2))
