@@ -86,7 +86,9 @@ def import_user_data(user_data: str) -> ImportedUserData:
     other_distribution = _find_other_distribution(sources)
     # Redaction comes first, because the notes of the later steps quote lines of the userData.
     redactor = SecretRedactor(all_source_text, is_foreign=bool(other_distribution))
-    redacted_sources = {source: dataclasses.replace(source, text=redactor.text(source.text)) for source in sources}
+    redacted_sources = {
+        source: dataclasses.replace(source, text=redactor.text(source.text, source.origin)) for source in sources
+    }
     rewriter = JoinRewriter(list(redacted_sources.values()))
     new_texts = {source: rewriter.rewrite(redacted) for source, redacted in redacted_sources.items()}
 

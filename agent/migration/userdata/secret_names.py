@@ -18,7 +18,9 @@ _SECRET_SUBSTRING: Final = re.compile(
     r"secret|token|credential|(api|app|access|private|license|auth|activation|master)key|activationcode|keydata"
 )
 """These count even inside another word, as in VAULTTOKEN."""
-_SECRET_WORD: Final = re.compile(r"(db|root|admin|user|ssh|smtp|mysql|pg)?(pass|pwd|pw)|auth|creds|psk|pat|salt|sig")
+_SECRET_WORD: Final = re.compile(
+    r"(db|root|admin|user|ssh|smtp|mysql|pg|(src|dest)?(store|key))?(pass|pwd|pw)|auth(tok)?|creds|psk|pat|salt|sig"
+)
 """These count only as whole words, because they are also part of "bypass", "author" and "path"."""
 _PUBLIC_KEY_WORDS: Final = frozenset(
     {"public", "pub", "authorized", "host", "gpg", "apt", "repo", "recv", "kms"}

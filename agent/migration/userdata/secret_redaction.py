@@ -3,7 +3,8 @@
 A secret is recognized in one of four ways, in this order:
 
 1. By its form, such as a private key or an AWS access key.
-2. By its name or by its position in a command or URL: ``DB_PASSWORD=x``, ``mysql -px``, ``https://user:x@host``.
+2. By its name or by its position in a command or URL: ``DB_PASSWORD=x``, ``mysql -px``, ``https://user:x@host``
+   (see ``secret_positions``). Or by where it goes: ``echo x >password.txt`` (see ``secret_lines``).
 3. By decoding base64 and searching the result.
 4. By looking random (see ``random_literals``).
 
@@ -24,91 +25,16 @@ from urllib.parse import quote, unquote
 from agent.manifests.userdata_checks import cloud_init
 from agent.manifests.userdata_checks.shell_scripts import REMOVED_SECRET, TOKEN
 from agent.migration.userdata.random_literals import CHECKS_OR_PINS, find_random_literals
+from agent.migration.userdata.secret_lines import secret_block_lines, secret_line_positions
 from agent.migration.userdata.secret_names import is_secret_name
+from agent.migration.userdata.secret_positions import BEFORE_NAMED_VALUE, BEFORE_SECRET_ARGUMENT, URL_CREDENTIALS
 
 REMOVED: Final = "REMOVED"
 """Patterns below match both placeholders by this prefix, so that a later step does not replace them again."""
 
-# Where a secret may begin.
+# Where the value at a secret's position ends, and whether it is a secret at all.
 
-_NAME: Final = r"(?P<name>[\w.-]++)"
-_SEPARATOR: Final = (
-    r" ?=> ?"
-    r"|[ \t]++=(?!=)[ \t]*+"  # but not the comparison ==
-    r"|=(?:[ \t]++(?=\S++$))?"  # in a shell, "NAME= command argument" has an empty value
-    r"""|[ \t]*+:(?:[ \t]++|(?=\\?["']))"""
-)
-"""Matches what stands between a name and its value."""
-_BEFORE_NAMED_VALUE: Final = tuple(
-    re.compile(pattern, re.IGNORECASE | re.MULTILINE)
-    for pattern in (
-        # NAME=value, name: value, "name": "value" and 'name' => 'value', but not a label or a path such as a.io/name
-        rf"""(?<![\w./$-])(?<!\$\{{){_NAME}\\?["']?(?:{_SEPARATOR})""",
-        rf"\$\{{{_NAME}:?[-=]",  # ${NAME:-value}
-        r"(?<![\w-])(?P<name>--?[a-z][\w-]++)(?:[ \t]|\\\n)++(?!-)",  # --name value
-        rf"\bset +{_NAME} +",  # aws configure set name value
-        rf"""(?:-H|--header) +["']?{_NAME}:(?! )""",  # curl -H name:value
-        rf"<{_NAME}>",  # <name>value</name>
-        r"""\blogin +\S{1,100}\s+(?P<name>password) +""",  # login user password value, in .netrc
-    )
-)
-"""Each matches up to a value, which is a secret if the group ``name`` says so."""
-
-_OTHER_ARGUMENTS: Final = r"(?:\\\n|[^\n|;&]){0,300}?"
-"""Skips arguments within one command, also across continued lines."""
-_USER_AND_COLON: Final = r"""(?:["']?[^\s"':]{1,100}:)"""
-_STDIN_READER: Final = r"(?:passwd\b|password-stdin|with-token)"
-"""Matches the end of ``chpasswd``, ``docker login --password-stdin`` or ``gh auth login --with-token``."""
-_BEFORE_SECRET_ARGUMENT: Final = tuple(
-    re.compile(pattern, re.MULTILINE)
-    for pattern in (
-        # mysql -pSECRET. After a space, the next word is a database.
-        rf"\b(?:mysql|mariadb)[\w-]{{0,10}}\b{_OTHER_ARGUMENTS}\s-p(?=\S)",
-        # docker login -p SECRET
-        rf"\b(?:login|sshpass|mongo\w{{0,7}}|useradd|usermod)\b{_OTHER_ARGUMENTS}\s-p *",
-        # redis-cli -a SECRET
-        rf"\bredis-cli\b{_OTHER_ARGUMENTS}\s-a *",
-        # ldapsearch -w SECRET
-        rf"\bldap[a-z]{{3,6}}\b{_OTHER_ARGUMENTS}\s-w *",
-        # curl -u user:SECRET
-        rf"\b(?:curl|ctr|crictl)\b{_OTHER_ARGUMENTS}\s(?:-[a-zA-Z]{{0,5}}u *|--(?:proxy-)?user[ =]){_USER_AND_COLON}",
-        # pro attach SECRET, vault login SECRET, requirepass SECRET; but not vault login -method=aws
-        r"\b(?:(?:pro|ua) +attach|vault +login|requirepass|masterauth) +(?![\w-]{1,20}=)",
-        # Authorization: Bearer SECRET
-        r"(?i:\bAuthorization: *[a-z]{3,12}) +",
-        # openssl -passin pass:SECRET
-        r"\s-pass(?:in|out)? +pass:",
-        # smbclient -U user%SECRET
-        rf"\bsmbclient\b{_OTHER_ARGUMENTS}\s-U *[^\s%]{{1,100}}%",
-        # CREATE USER app IDENTIFIED BY 'SECRET'
-        r"(?i:\b(?:IDENTIFIED BY|PASSWORD)) +(?=')",
-        # echo user:SECRET | chpasswd
-        (
-            rf"""\b(?:echo|printf) +(?:-[ne] +|["']?%s(?:\\n)?["']? +)?{_USER_AND_COLON}?"""
-            rf"(?=[^\n|]{{1,300}}\|[^\n]{{0,300}}?{_STDIN_READER})"
-        ),
-        # chpasswd <<< user:SECRET, or the same in the first line of a here-document
-        rf"{_STDIN_READER}{_OTHER_ARGUMENTS}<<(?:< *{_USER_AND_COLON}?|[^\n<]{{1,20}}\n{_USER_AND_COLON})",
-    )
-)
-"""Each matches up to a value that is a secret because of its position in a command."""
-
-_URL_CREDENTIALS: Final = tuple(
-    re.compile(pattern)
-    for pattern in (
-        # user:SECRET@host, also without a user or a scheme; but not host:8080/a@b or image:tag@sha256:...
-        r"""(?<![^\s"'=/])[\w.%${}-]{0,100}:(?!//|\d+/)(?P<value>[^\s"',]{1,300})@(?!sha\d+:)(?=[\w$\[])""",
-        # After a scheme, the user may be an email address or DOMAIN\name, and the secret may have commas or be quoted.
-        r"""://[^\s"'/:]{0,100}:["']?(?P<value>[^\s"'/]{1,300})["']?@(?!sha\d+:)""",
-        # https://SECRET@host, if the user is long or has other characters than a name; but not ssh://user@host
-        r"""(?<!ssh)://(?P<value>(?=[a-z_-]{0,15}[^a-z_@-]|[^@]{16})[^\s"'/:@]{8,300}):?@""",
-    )
-)
-"""In each, the group ``value`` is the secret."""
-
-# Where the value at such a position ends, and whether it is a secret at all.
-
-_QUOTE: Final = re.compile(r"""\\?["']""")
+_QUOTE: Final = re.compile(r"""\\?["']|\$'(?=[^\s'])""")
 _BEFORE_DEFAULT_VALUE: Final = re.compile(r"\$\{\w+:?[-=]")
 """Matches ``${NAME:-`` or ``${NAME:=``."""
 _QUOTED_VALUE: Final = re.compile(r"""(?<=\\")[^"\n]+(?=\\")|(?<=")(?:\\.|[^"\\\n])+(?=")|(?<=')[^'\n]+(?=')""")
@@ -129,7 +55,7 @@ _HARMLESS_VALUE_START: Final = re.compile(
 These are values that are read at boot (``$TOKEN``, ``{{ token }}``, ``%s``), paths, switches such as ``true``,
 placeholders, and the rest of a taint (``gpu:NoSchedule``).
 """
-_SYNTAX_START: Final = re.compile(r"[<{|>*\[(]|-[\s-]|[a-z_.]{1,60}[(\[]")
+_SYNTAX_START: Final = re.compile(r"[<{|>*\[(]|-[\s-]|[a-z_.]{1,60}[(\[]|PASSWORD\(")
 """Matches the start of a list, a block, a flag or a call like ``getenv(``. In quotes, these may begin a secret."""
 _HARMLESS_SETTING: Final = re.compile(rf"(?:{_SWITCH}|REMOVED\w*|/[\w./-]+|\{{\{{.*|)", re.IGNORECASE)
 """Matches a whole value of YAML, JSON or TOML that is not a secret. There, a dollar sign means nothing."""
@@ -193,13 +119,17 @@ class SecretRedactor:
             if CHECKS_OR_PINS.search(line):
                 self._checksum_variables.update(_VARIABLE.findall(line))
 
-    def text(self, text: str) -> str:
-        """Return the text with its secrets replaced by placeholders. Line numbers stay the same."""
+    def text(self, text: str, path: str = "") -> str:
+        """Return the text with its secrets replaced by placeholders. Line numbers stay the same.
+
+        ``path`` is the file to which the text is written, if any.
+        """
         # Join tokens come first. Otherwise the later steps would give them the placeholder that blocks launches.
         text = TOKEN.sub(REMOVED, text)
         text = _RANCHER_TOKEN.sub(REMOVED, text)
         text = _apply(text, [_Replacement(*match.span(), REMOVED_SECRET) for match in _SECRET_BY_FORM.finditer(text)])
-        text = _apply(text, list(self._named_and_positional_secrets(text)))
+        text = _apply(text, list(_block_secrets(text)))
+        text = _apply(text, list(self._named_and_positional_secrets(text, path)))
         return _apply(text, list(self._encoded_and_random_secrets(text)))
 
     def values(self, value: Any, key: str = "") -> Any:  # noqa: ANN401 - any value of YAML, JSON or TOML
@@ -226,34 +156,36 @@ class SecretRedactor:
         with_key = f"{key}: {value}"
         return value if self.text(with_key) == with_key else self.text(value)
 
-    def _secret_positions(self, text: str) -> Iterator[tuple[int, str]]:
+    def _secret_positions(self, text: str, path: str = "") -> Iterator[tuple[int, str]]:
         """Yield each offset at which a secret is expected, with its placeholder. The value there may be a variable."""
-        for pattern in _BEFORE_NAMED_VALUE:
+        for pattern in BEFORE_NAMED_VALUE:
             for match in pattern.finditer(text):
                 name = match["name"]
                 if name in self._placeholder_by_variable:
                     yield match.end(), self._placeholder_by_variable[name]
                 elif is_secret_name(name):
                     yield match.end(), self._placeholder_for(name)
-        for pattern in _BEFORE_SECRET_ARGUMENT:
+        for pattern in BEFORE_SECRET_ARGUMENT:
             for match in pattern.finditer(text):
                 yield match.end(), REMOVED_SECRET
-        for pattern in _URL_CREDENTIALS:
+        for position in secret_line_positions(text, path):
+            yield position, REMOVED_SECRET
+        for pattern in URL_CREDENTIALS:
             for match in pattern.finditer(text):
                 if match["value"].startswith("$"):  # ``_named_and_positional_secrets`` handles the literals in URLs
                     yield match.start("value"), REMOVED_SECRET
 
-    def _named_and_positional_secrets(self, text: str) -> Iterator[_Replacement]:
+    def _named_and_positional_secrets(self, text: str, path: str) -> Iterator[_Replacement]:
         """Yield the replacements for literals that are secrets because of their name or their position."""
         previous_end = 0
-        for position, placeholder in sorted(self._secret_positions(text)):
+        for position, placeholder in sorted(self._secret_positions(text, path)):
             if position < previous_end:
                 continue  # this is within the previous secret
             span = _secret_literal_at(text, position)
             if span is not None:
                 start, previous_end = span
                 yield _Replacement(start, previous_end, placeholder)
-        for pattern in _URL_CREDENTIALS:
+        for pattern in URL_CREDENTIALS:
             for match in pattern.finditer(text):
                 if not match["value"].startswith(("$", "{{", REMOVED)):
                     yield _Replacement(*match.span("value"), REMOVED_SECRET)
@@ -303,6 +235,13 @@ class SecretRedactor:
         # Matches token, --token or NODE_TOKEN.
         is_plain_token = re.fullmatch(r"(--)?((agent|node|cluster|server)[_-])?token", name, re.IGNORECASE)
         return REMOVED if is_join_token or (self._is_foreign and is_plain_token) else REMOVED_SECRET
+
+
+def _block_secrets(text: str) -> Iterator[_Replacement]:
+    """Yield the replacements for the lines of YAML block scalars under a secret key."""
+    for start, end in secret_block_lines(text):
+        if not _HARMLESS_VALUE_START.match(text, start) and not _PUBLIC_SSH_KEY.match(text, start):
+            yield _Replacement(start, end, REMOVED_SECRET)
 
 
 def _variables_at(text: str, positions: Iterable[tuple[int, str]]) -> dict[str, str]:

@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 import pytest
 
+from agent.manifests.userdata_checks import cloud_init
 from agent.manifests.userdata_checks.cloud_init import MAX_UNPACKED_BYTES, InvalidUserData
 from agent.migration.userdata.conversion import import_user_data
 from agent.migration.userdata.secret_redaction import SecretRedactor
@@ -100,6 +101,170 @@ def test_even_a_weak_secret_is_redacted_by_its_name_or_position_and_the_rest_is_
 
 
 @pytest.mark.parametrize(
+    "template",
+    [
+        "echo 'db.internal:5432:app:app:@@' >~/.pgpass",
+        "cat >~/.pgpass <<EOF\n*:*:*:app:@@\nEOF",
+        "localhost:*:app:app:@@",
+        "htpasswd -b /etc/nginx/users ops @@",
+        "htpasswd -nbB ops @@ >users",
+        "htpasswd -c -b -C 10 users ops '@@'",
+        "password: |\n  @@\nuser: app",
+        "db:\n  - password: >-\n      @@\n    user: app",
+        "curl 'https://a.example/a?key=@@&v=1'",
+        "curl 'https://a.example/a?v=1&code=@@'",
+        "curl 'https://a.example/a?pw=@@'",
+        "chpasswd <<EOF\nroot:@@\nops:@@\nEOF",
+        "cat <<EOF | chpasswd\nroot:@@\nEOF",
+        "printf 'root:@@\\nops:@@\\n' | chpasswd",
+        "echo @@ | passwd --stdin ops",
+        "passwd ops <<EOF\n@@\n@@\nEOF",
+        "(echo @@; echo @@) | smbpasswd -s -a ops",
+        "machine a.example\n  login ci\n  password @@",
+        "machine a.example password @@ login ci",
+        "[client]\npassword=@@",
+        "mysql --password=@@",
+        "mysqladmin -u root password @@",
+        'mysqladmin -u root password "@@"',
+        "redis-cli --pass @@ ping",
+        "redis-cli AUTH @@",
+        "curl -u ops:@@ https://a.example",
+        "wget --http-password @@ a",
+        "docker login --password @@ -u a",
+        "az login -u a -p @@",
+        "//files/share /mnt cifs user=app,pass=@@,vers=3.0 0 0",
+        "mount -t cifs //f/s /mnt -o user=app%@@",
+        "SSHPASS=@@ sshpass -e ssh a",
+        "psql -c \"CREATE USER app WITH ENCRYPTED PASSWORD '@@'\"",
+        "mysql -e \"ALTER USER a IDENTIFIED WITH mysql_native_password BY '@@'\"",
+        "mysql -e 'CREATE USER a IDENTIFIED BY \"@@\"'",
+        "mysql -e \"SET PASSWORD FOR a = '@@'\"",
+        "mysql -e \"SET PASSWORD = PASSWORD('@@')\"",
+        "rabbitmqctl add_user app @@",
+        "rabbitmqctl change_password app @@",
+        "mosquitto_passwd -b users app @@",
+        "echo @@ | realm join -U ops a.example",
+        "echo @@ | kinit ops",
+        "echo -n @@ | cryptsetup luksFormat /dev/xvdb -",
+        "echo @@ | sudo -S id",
+        "echo @@ >/etc/app/password",
+        "echo @@ >/etc/app/api-key",
+        "echo '@@' | sudo tee /root/.vault_pass",
+        "cat >/etc/app/db_password.txt <<EOF\n@@\nEOF",
+        "echo bucket:@@ >/etc/passwd-s3fs",
+        "useradd -p $(openssl passwd -6 @@) ops",
+        "openssl enc -d -aes256 -k @@ -in a",
+        "unzip -P @@ a.zip",
+        "7z x -p@@ a.7z",
+        "keytool -list -storepass @@",
+        "keytool -list -keypass @@",
+        "gpg --batch --passphrase @@ -d a",
+        "ssh-keygen -N @@ -f a",
+        "sqlcmd -U sa -P @@",
+        "ipmitool -U a -P @@ power status",
+        "echo 'mysql-server mysql-server/root_password password @@' | debconf-set-selections",
+        "echo '[smtp.example]:587 ops:@@' >/etc/postfix/sasl_passwd",
+        "rocommunity @@ 10.0.0.0/8",
+        "auth_pass @@",
+        "bindpw @@",
+        "password @@",
+        "ldap_default_authtok = @@",
+        "etcdctl --user root:@@ get a",
+        "lftp -u ops,@@ a.example",
+        "echo -n ops:@@ | base64",
+        "npm config set //r.example/:_password @@",
+        "env:\n- name: DB_PASSWORD\n  value: @@",
+        '{"name":"DB_PASSWORD","value":"@@"}',
+        "define('DB_PASSWORD', '@@');",
+        "os.environ['DB_PASSWORD'] = '@@'",
+        "password:\n  @@",
+        "PASSWORD=$'@@'",
+        "jdbc:sqlserver://db;user=a;password=@@;",
+        "htpasswd -b users ops @@ 2>/dev/null",
+        'P=@@\necho "$P" >/etc/app/password',
+        "echo 'db:6432:app:app:@@' >>$HOME/.pgpass",
+        "password: |\n  @@\n\n  @@\nuser: app",
+        "echo 'root:@@' | /usr/sbin/chpasswd",
+    ],
+)
+def test_short_passwords_are_redacted_where_common_tools_take_them(template):
+    assert redacted(template.replace("@@", WEAK)) == template.replace("@@", "REMOVED_SECRET")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "htpasswd -c /etc/nginx/users ops",
+        "openssl passwd -6 -stdin",
+        "passwd -l root",
+        "echo 000 >/run/key-status",
+        'echo starting; echo "$TOKEN" >/etc/app/token',
+        "echo 'ops:x:1000:1000::/home/ops:/bin/sh' >>/etc/passwd",
+        "echo done; grep ops /etc/passwd",
+        "echo failed || passwd -l root",
+        "echo 'password requisite pam_pwquality.so' >>/etc/pam.d/common-password",
+        "cat >~/.aws/credentials <<EOF\n[default]\nregion = us-east-1\nEOF",
+        "cat >/etc/smb-credentials <<EOF\nusername=ops\npassword=$PASSWORD\nEOF",
+        "cat >/opt/get-token <<EOF\n#!/bin/sh\nsync\nEOF",
+        "cat >secret.yaml <<EOF\nkind: Secret\ndata:\nEOF",
+        "cat >/etc/modules-load.d/k8s.conf <<EOF\noverlay\nbr_netfilter\nEOF",
+        'echo "$TOKEN" >/etc/app/token',
+        "echo 'Fetching the token' >>/var/log/token.log",
+        "echo 'Setting password now'",
+        "echo 1 >/proc/sys/net/ipv4/ip_forward",
+        "echo 'net.ipv4.ip_forward=1' | tee /etc/sysctl.d/a.conf",
+        "password: |\n  ${PASSWORD}\nuser: app",
+        "refresh-token.sh: |\n  sync",
+        "script: |\n  sync",
+        "auth:\n  enabled: true",
+        "if token:\n    break",
+        "proxy_pass http://backend;",
+        "docker run -p 127.0.0.1:5432:5432 --user 1000:1000 postgres",
+        "ssh -L 127.0.0.1:5432:db:5432 a",
+        "ip -6 addr add fd00:5432:a:b:c::1/64 dev eth0",
+        "ssh-keygen -t ed25519 -N '' -f a",
+        'ssh-keygen -N "" -f a',
+        "wget https://a.example/a.zip -P downloads",
+        "apt-get install -y zip unzip && cp -P a b",
+        "curl 'https://a.example/a?os=linux&arch=amd64'",
+        'curl "https://a.example/a?key=$KEY"',
+        "env:\n- name: LOG_LEVEL\n  value: debug",
+        "grep -q 'done$' a && echo ok",
+        "mysqladmin -u root status",
+        "echo 'deb https://a.example stable main' | sudo tee /etc/apt/sources.list.d/a.list",
+        "cryptsetup status data | grep active",
+        "echo YES | cryptsetup luksFormat /dev/xvdb /etc/luks",
+    ],
+)
+def test_ordinary_lines_that_resemble_those_with_passwords_are_unchanged(text):
+    assert redacted(text) == text
+
+
+@pytest.mark.parametrize(
+    ("path", "content"),
+    [("/root/.pgpass", "db:6432:app:app:@@"), ("/etc/app/db_password", "@@"), ("/etc/app.yaml", "password: |\n  @@")],
+)
+def test_a_file_of_a_cloud_config_loses_its_short_password(path, content):
+    files = json.dumps([{"path": path, "content": content.replace("@@", WEAK)}])
+
+    imported = import_user_data(f"#cloud-config\nwrite_files: {files}\n")
+
+    assert cloud_init.parse_cloud_config(imported.text)["write_files"] == [
+        {"path": path, "content": content.replace("@@", "REMOVED_SECRET")}
+    ]
+    assert any(f"contained secrets ({path}, line" in note for note in imported.notes)
+
+
+@pytest.mark.parametrize(
+    "piece",
+    ["echo a >", "htpasswd -b ", "passwd <<A\n", "password: |\n ", "*:", "a/", " ", "\n", "mysqladmin password "],
+)
+def test_a_password_after_many_unfinished_commands_is_redacted(piece):
+    """A pattern that takes quadratic time would run into the test's timeout."""
+    assert WEAK not in redacted(f"{piece * (50_000 // len(piece))}\necho {WEAK} >password.txt")
+
+
+@pytest.mark.parametrize(
     ("template", "secret"),
     [
         ("postgres://app:@@@db/app", "made/up@1"),
@@ -107,6 +272,8 @@ def test_even_a_weak_secret_is_redacted_by_its_name_or_position_and_the_rest_is_
         ("password: @@", "made up words"),
         ('PASSWORD="@@"', 'made \\"up\\" words'),
         ("PASSWORD=@@", "made,up"),
+        ("echo '@@' | passwd --stdin ops", "made=up>&1"),
+        ("password: |\n  @@", "*made up; words"),
         ("PASSWORD='@@'", "*made[up]"),
         ("PASSWORD=@@", "none0fThese"),
         ("git clone https://@@@git.example/a.git", "madeup123"),
