@@ -51,4 +51,4 @@ def check_size_limit(file: IO[bytes], max_bytes: int = MAX_FILE_BYTES) -> None:
 
 def _too_large_error(max_bytes: int) -> OSError:
     max_mib = max_bytes >> 20
-    return OSError(errno.EFBIG, f"it is larger than the limit of {max_mib:,} MiB")
+    return OSError(errno.EFBIG, f"it is too large: Joinery reads at most {max_mib:,} MiB of such a file")

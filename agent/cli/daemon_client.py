@@ -90,6 +90,6 @@ def _cluster_uid(kubeconfig: str, description: str) -> str:
             return uid_of_cluster(api)
     except KubeError as error:
         raise DaemonUnreachable(
-            f"cannot verify that the daemon belongs to the same cluster as {description}, because that cluster's API "
-            "server cannot be queried; check that kubectl works with that kubeconfig"
+            f"cannot verify that the daemon manages the cluster in {description}, because a request to that cluster's "
+            f"API server failed: {error}"
         ) from error

@@ -27,14 +27,14 @@ from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.inputs.snapshot import ClusterIdentity, Snapshot
 from agent.settings import Settings, SettingsError, load
 
-_INSTALL_COMMAND = "`joinery install USER@HOST`"
+_ON_CONTROL_PLANE = "on your control plane nodes: `joinery install USER@HOST`"
 
 
 class NoSettings(SettingsError):  # noqa: N818 - a state, not an error
     """Neither this computer nor the cluster has the daemon's settings."""
 
     def __init__(self, cluster_problem: str) -> None:
-        super().__init__([f"{SETTINGS} cannot be read on this computer, and {cluster_problem}"])
+        super().__init__([f"the settings file {SETTINGS} cannot be read on this computer, and {cluster_problem}"])
 
 
 def uses_settings_file(path: str) -> bool:
@@ -79,8 +79,8 @@ def _fetch_recorded_settings(kubeconfig: str | None) -> RecordedSettings:
             raise NoSettings(f"neither can the cluster's copy: {error}") from error
         if recorded is None:
             raise NoSettings(
-                "the cluster has no copy of these settings; to install or upgrade Joinery, which stores that copy: "
-                f"{_INSTALL_COMMAND}"
+                "the cluster has no copy of Joinery's settings; to store a copy, install or upgrade Joinery "
+                f"{_ON_CONTROL_PLANE}"
             )
         leader_status = read_published_status(api, recorded.settings.namespace).status
 
@@ -89,7 +89,7 @@ def _fetch_recorded_settings(kubeconfig: str | None) -> RecordedSettings:
             "this command uses the copy of Joinery's settings that is stored in the cluster, but the daemon runs "
             "with different settings"
         )
-        print_note(f"note: {mismatch}; to synchronize them: {_INSTALL_COMMAND}")
+        print_note(f"note: {mismatch}; to make them match, install Joinery again {_ON_CONTROL_PLANE}")
     return recorded
 
 

@@ -154,7 +154,10 @@ def config_path(pod: Mapping[str, Any]) -> str | None:
         if container_path.is_relative_to(mount.mount_path) and host_path:
             relative_path = container_path.relative_to(mount.mount_path)
             return str(PurePosixPath(str(host_path), mount.sub_path, relative_path))
-    raise SchedulerConfigError(f"--config={flag_value} is not on a hostPath volume")
+    raise SchedulerConfigError(
+        f"Joinery cannot find the file of --config={flag_value} on the host, because it is not on a hostPath volume; "
+        "mount it into the kube-scheduler pod from a hostPath volume"
+    )
 
 
 def required_constraints(configuration: Mapping[str, Any]) -> list[DefaultSpreadConstraint]:

@@ -99,9 +99,9 @@ def test_a_denial_names_the_action_that_is_missing_and_hides_the_encoded_blob() 
     error = error_from_code("UnauthorizedOperation", message, "ec2:CreateFleet", 403)
     assert isinstance(error, errors.Denied)
     assert str(error) == (
-        "ec2:CreateFleet: not allowed: iam:PassRole on arn:aws:iam::1:role/node (UnauthorizedOperation); "
-        "allow this action in the policy of the daemon's IAM role; for a script that grants Joinery's permissions: "
-        "`joinery import node --iam shell >iam.sh`"
+        "ec2:CreateFleet: access denied for iam:PassRole on arn:aws:iam::1:role/node (UnauthorizedOperation); "
+        "allow this action in the policy of the daemon's IAM role; to generate a script that grants all of Joinery's "
+        "permissions: `joinery import node --iam shell >iam.sh`"
     )
 
 
@@ -133,7 +133,8 @@ def test_denial_unrelated_to_iam_policy_keeps_aws_message(code: str, message: st
 def test_denial_without_action_name_includes_aws_message() -> None:
     message = "The ciphertext refers to a customer master key that does not exist"
     error = error_from_code("AccessDeniedException", message, "ssm:GetParameter", 400)
-    assert str(error).startswith(f"ssm:GetParameter: not allowed: ssm:GetParameter: {message} (")
+    assert str(error).startswith(f"ssm:GetParameter: access denied: {message} (")
+    assert "check that the KMS key exists" in str(error)
 
 
 @pytest.mark.parametrize(

@@ -134,7 +134,7 @@ def test_deleting_missing_template_succeeds(world: World) -> None:
 
 def test_a_denied_creation_names_the_action(world: World) -> None:
     world.server.fault("CreateLaunchTemplate", code="UnauthorizedOperation", status=403, message="You may not.")
-    with pytest.raises(errors.Denied, match="not allowed: ec2:CreateLaunchTemplate"):
+    with pytest.raises(errors.Denied, match="ec2:CreateLaunchTemplate: access denied"):
         world.template()
 
 

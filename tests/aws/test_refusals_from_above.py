@@ -29,7 +29,7 @@ def test_the_cause_at_the_end_of_a_long_message_is_read() -> None:
         f"ec2:RunInstances on resource: {resource} with an explicit deny in a service control policy."
     )
     said = str(error_from_code("UnauthorizedOperation", message, "ec2:CreateFleet"))
-    assert f"on {resource} (an explicit deny in a service control policy)" in said
+    assert f"on {resource} by an explicit deny in a service control policy" in said
     assert "daemon's IAM role" not in said
 
 
@@ -39,10 +39,18 @@ def test_the_cause_at_the_end_of_a_long_message_is_read() -> None:
         (
             [ALL, NO_EC2],
             [],
-            "(an explicit deny in a service control policy) (UnauthorizedOperation); ask your AWS organization's",
+            "by an explicit deny in a service control policy (UnauthorizedOperation); ask your AWS organization's",
         ),
-        ([ONLY_SSM], [], "(no service control policy allows it) (UnauthorizedOperation); ask your AWS organization's"),
-        ([], [ONLY_SSM], "(no permissions boundary allows it) (UnauthorizedOperation); the role's permissions bound"),
+        (
+            [ONLY_SSM],
+            [],
+            "because no service control policy allows it (UnauthorizedOperation); ask your AWS organization's",
+        ),
+        (
+            [],
+            [ONLY_SSM],
+            "no permissions boundary allows it (UnauthorizedOperation); allow this action in the permissions boundary",
+        ),
     ],
 )
 def test_denial_by_scp_or_permissions_boundary_names_that_cause_and_its_fix(

@@ -67,7 +67,7 @@ def test_settings_that_do_not_exist_are_not_replaced_by_the_defaults(tmp_path: P
 def test_device_and_oversized_file_are_rejected_without_being_read(tmp_path: Path, command: str) -> None:
     with (tmp_path / "huge").open("wb") as sparse:
         sparse.truncate(MAX_FILE_BYTES + 1)
-    for file, why in (("/dev/zero", "it is a device"), (str(tmp_path / "huge"), "the limit of 1,024 MiB")):
+    for file, why in (("/dev/zero", "it is a device"), (str(tmp_path / "huge"), "reads at most 1,024 MiB")):
         done = CliRunner().invoke(root, [*command.split(), file])
         assert (done.exit_code, why in done.stderr) == (1, True), done.output
     (tmp_path / "huge").unlink()
@@ -75,5 +75,5 @@ def test_device_and_oversized_file_are_rejected_without_being_read(tmp_path: Pat
 
 def test_a_pipe_is_read_up_to_the_limit() -> None:
     assert read_stream(io.BytesIO(b"x" * 10), 10) == b"x" * 10
-    with pytest.raises(OSError, match="larger than the limit"):
+    with pytest.raises(OSError, match="too large: Joinery reads at most"):
         read_stream(io.BytesIO(b"x" * 11), 10)

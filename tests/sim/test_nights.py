@@ -99,7 +99,7 @@ def the_control_plane_machine_died(night: Night) -> None:
     night.sandbox.daemon.process.wait()
     night.scales(1)
     told = _until(lambda: night.asks("Daemon or its host is down"), "No daemon has been the leader since ")
-    assert "start one on a control-plane node: systemctl start joinery" in " ".join(told.lower().split())
+    assert "start the daemon on a control-plane node: systemctl start joinery" in " ".join(told.lower().split())
     assert "a leader would launch a node for it" in night.runs("pending")
     night.sandbox.start_daemon()
     night.is_well(1)

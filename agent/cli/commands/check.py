@@ -87,7 +87,9 @@ def _check_files(files: tuple[str, ...], settings_path: str, output: str) -> Non
         if (settings := _settings_in(file)) is not None:
             errors += _settings_errors(name, settings)
             empty_keys = [key for key, value in settings.items() if value is None]
-            notes += [ManifestNote(name, "", "", key, "is empty, so it is treated as unset") for key in empty_keys]
+            for key in empty_keys:
+                consequence = "Joinery has no spending limit" if key == "maxPricePerHour" else "it is treated as unset"
+                notes.append(ManifestNote(name, "", "", key, f"is empty, so {consequence}"))
             object_count += 1
             continue
 

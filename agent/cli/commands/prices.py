@@ -151,7 +151,9 @@ def _print_manifests(
 
     documents = list(nodepools_for_commitments.manifests(template.document.obj, coverages, share))
     if not documents:
-        raise click.ClickException(f"this account has no commitment that NodePool {pool.name} could use")
+        raise click.ClickException(
+            f"this AWS account has no Savings Plan or Reserved Instance that NodePool {pool.name} could use"
+        )
     # The copies have the highest weight that is allowed, so they cannot outrank a pool that has it too.
     max_weight = nodepools_for_commitments.MAX_POOL_WEIGHT
     if pool.weight >= max_weight:

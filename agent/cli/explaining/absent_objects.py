@@ -54,7 +54,9 @@ def absence_error(
     known_names = sorted({*absent.existing_names, *recorded_names})
     message = f"there is no {absent.kind} {absent.name}{_did_you_mean(absent.name, known_names)}"
     if history is not None:
-        message += f"; the record goes back to {history.since:%Y-%m-%d %H:%M} UTC"
+        message += (
+            f", and Joinery's history has no events for it; the history starts at {history.since:%Y-%m-%d %H:%M} UTC"
+        )
         if gaps := history.gaps():
             earlier_gaps = f"has {pluralize(len(gaps) - 1, 'earlier gap')} and " if len(gaps) > 1 else ""
             message += f", but {earlier_gaps}{describe_gap(gaps[-1])}"

@@ -53,7 +53,7 @@ def read_history(plan_input: PlanInput, record: Path | None, folder: Path) -> Re
     except (click.ClickException, DaemonUnreachable) as error:
         if record is not None:
             raise
-        print_note(f"note: its history is not available here: {error}")
+        print_note(f"note: this object's history is not available here: {error}")
         return None
     record_files.note_damaged_lines(path, damaged_line_count)
     return history

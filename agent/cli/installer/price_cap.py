@@ -39,9 +39,8 @@ def proposed_price_cap(api: KubeApi, region: str) -> tuple[int, str]:
     on_demand_prices = bundled_price_table(region).on_demand
     usd_per_hour = sum(_estimate_usd_per_hour(node, on_demand_prices) for node in nodes)
     explanation = (
-        f"{CAP_FACTOR} times what the cluster costs today "
-        f"(about {usd(usd_per_hour)}/h for {pluralize(len(nodes), 'node')}), "
-        f"and at least ${MIN_CAP_USD}"
+        f"the greater of ${MIN_CAP_USD} and {CAP_FACTOR} times what the cluster costs today "
+        f"(about {usd(usd_per_hour)}/h for {pluralize(len(nodes), 'node')})"
     )
     return max(MIN_CAP_USD, math.ceil(CAP_FACTOR * usd_per_hour)), explanation
 

@@ -79,6 +79,14 @@ class ManifestError(ManifestMessage, frozen=True):
 class ManifestNote(ManifestMessage, frozen=True):
     """Something in a manifest that is accepted, but that the user should know about."""
 
+    def __str__(self) -> str:
+        """Return the line. The file name ``-`` is spelled out as standard input."""
+        if self.source != "-":
+            return ManifestMessage.__str__(self)
+        object_name = f"{self.kind}/{self.name}" if self.name else self.kind
+        subject = f"{object_name} in standard input" if object_name else "standard input"
+        return f"{subject}: {self.path_and_message}"
+
 
 def format_field_path(path: Iterable[str | int]) -> str:
     """Format a path for users: ``spec.template.spec.requirements[0].operator``, ``labels[example.com/team]``."""

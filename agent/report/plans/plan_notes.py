@@ -10,6 +10,7 @@ such caveat becomes one note, which is a message without a capital letter or a p
 import math
 from collections.abc import Iterable, Iterator
 
+from agent.aws.bundled_instance_types import load_bundled_catalog
 from agent.aws.catalog_for_manifests import BundledInstanceTypes
 from agent.core.forecast.limits_above_node_memory import describe_limit_above_node_memory, node_memory_by_pod
 from agent.core.forecast.missing_requests import describe_missing_requests, pods_without_memory_request
@@ -39,17 +40,19 @@ _SETTING_BY_REASON_CODE = {
 def bundled_price_notes(shipped: BundledInstanceTypes, pools: Iterable[NodePool]) -> Iterator[str]:
     """Yield notes on the instance types, prices and zones of a plan that uses the data bundled with Joinery."""
     table = shipped.table
-    accuracy = "exact for on-demand" if table.exact else "not exact"
+    prices = "exact for on-demand"
+    if not table.exact:
+        prices = f"approximate, because prices of {load_bundled_catalog().region} are used for {table.region}"
     yield (
-        f"using the instance types and prices that come with Joinery ({table.source}; {table.date}; {accuracy}), with "
-        "spot priced as on-demand, which is the most that spot can cost; to use other types and prices, pass --catalog"
+        f"using the instance types and prices that come with Joinery (as of {table.date}; {prices}); "
+        "spot is priced as on-demand, the most that it can cost; to use other types and prices, pass --catalog"
     )
     if shipped.assumed:
         yield f"no zones are specified, so {', '.join(shipped.zones)} are assumed"
     elif not all(_names_zones(pool) for pool in pools):
         yield (
-            "NodePools that specify no zones are assumed to use the zones that the rest of the input specifies: "
-            f"{', '.join(shipped.zones)}"
+            f"NodePools without a zone requirement are assumed to use {', '.join(shipped.zones)}, because your input "
+            "names no other zone"
         )
 
 

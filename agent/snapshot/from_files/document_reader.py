@@ -20,6 +20,7 @@ from agent.manifests.validation.yaml_parser import YamlSyntaxError
 from agent.model.kubernetes import (
     Job,
 )
+from agent.model.reasons import pluralize
 from agent.snapshot.capacity_buffers import BUFFER_KINDS
 from agent.snapshot.from_files.hpa_and_keda import AUTOSCALERS
 from agent.snapshot.from_files.kind_readers import READERS, decode_document
@@ -132,7 +133,7 @@ class DocumentReader:
     def misspelled_field_notes(self) -> Iterator[ManifestNote]:
         """Yield notes on misspelled or misplaced fields, which a plan ignores. Equal mistakes share a note."""
         for mistake, (first_name, *other_names) in self._object_names_by_mistake.items():
-            suffix = f"; also in {len(other_names)} more" if other_names else ""
+            suffix = f"; the same mistake is in {pluralize(len(other_names), 'other object')}" if other_names else ""
             yield ManifestNote(mistake.source, mistake.kind, first_name, mistake.path, mistake.message + suffix)
 
 

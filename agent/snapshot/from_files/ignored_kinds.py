@@ -14,7 +14,7 @@ from agent.manifests import YamlDocument
 from agent.manifests.validation.error_messages import ManifestNote
 from agent.model.reasons import pluralize
 
-UNREAD_KIND_REASON: Final = "a plan does not read this kind"
+UNREAD_KIND_REASON: Final = "planning does not use this kind of object"
 """The reason for ignoring an object that is simply of another kind. Callers compare reasons with this constant."""
 _CREATES_PODS: Final = (
     "the plan omits the pods that {} to create; to include those pods, add equivalent Deployments or StatefulSets to "
@@ -66,7 +66,7 @@ def _describe_reason(reason: str, *, object_count: int, kind_count: int) -> str:
     if reason == _CREATES_PODS:
         return reason.format("they seem" if object_count > 1 else "it seems")
     if reason == UNREAD_KIND_REASON and kind_count > 1:
-        return "a plan does not read these kinds"
+        return "planning does not use these kinds of object"
     return reason
 
 

@@ -97,7 +97,7 @@ def test_a_node_is_found_by_each_of_its_names(explain, name):
 def test_name_without_kind_or_namespace_suggests_deleted_pod(explain):
     assert "(did you mean pod/shop/cart-a?)" in explain("cart-a", status=1)
     assert "(did you mean shop/cart-a?)" in explain("pod/cart-a", status=1)
-    assert "the record goes back to 2026-11-25 12:00 UTC" in explain("job/never", status=1)
+    assert "the history starts at 2026-11-25 12:00 UTC" in explain("job/never", status=1)
 
 
 def test_history_is_shown_even_if_current_state_cannot_be_read(explain, tmp_path):
@@ -123,26 +123,26 @@ def record_of(tmp_path, *entries):
     [
         pytest.param(
             [HistoryLine(at(-3600)), HistoryLine(NOW, down_since=at(-3600))],
-            "has a gap from 11-25 11:00:00 to 11-25 12:00:00: the daemon that wrote it was restarted or down, "
-            "so if another control plane node took over",
+            "has a gap from 2026-11-25 11:00:00 to 2026-11-25 12:00:00 UTC: the daemon that wrote it was "
+            "restarted or down; if another control plane node took over",
             id="the host was down",
         ),
         pytest.param(
             [HistoryLine(at(-5)), HistoryLine(NOW, down_since=at(-5))],
-            "has a gap from 11-25 11:59:55 to 11-25 12:00:00: the daemon that wrote it was restarted",
+            "has a gap from 2026-11-25 11:59:55 to 2026-11-25 12:00:00 UTC: the daemon that wrote it was restarted",
             id="the daemon was killed before it wrote a line",
         ),
         pytest.param(
             [HistoryLine(at(-3600)), HistoryLine(NOW)],
-            "has a gap from 11-25 11:00:00 to 11-25 12:00:00: the daemon recorded nothing",
+            "has a gap from 2026-11-25 11:00:00 to 2026-11-25 12:00:00 UTC: the daemon recorded nothing",
             id="the disk was full",
         ),
-        pytest.param([HistoryLine(at(-1200))], "ends at 11-25 11:40:00: ", id="the disk is still full"),
+        pytest.param([HistoryLine(at(-1200))], "ends at 2026-11-25 11:40:00 UTC: ", id="the disk is still full"),
     ],
 )
 def test_each_gap_in_the_record_is_named(explain, tmp_path, entries, sentence):
     record = record_of(tmp_path, *entries)
-    assert f"The record {sentence}" in " ".join(explain("pod/shop/cart-c", record=record).split())
+    assert f"The history {sentence}" in " ".join(explain("pod/shop/cart-c", record=record).split())
     assert f"UTC, but {sentence}" in " ".join(explain("pod/shop/gone", record=record, status=1).split())
     [gap] = json.loads(explain("pod/shop/cart-c", "-o", "json", record=record))["recordGaps"]
     assert gap["began"] == f"{entries[0].at:%Y-%m-%dT%H:%M:%SZ}"
@@ -151,7 +151,7 @@ def test_each_gap_in_the_record_is_named(explain, tmp_path, entries, sentence):
 def test_many_gaps_are_summarized_and_do_not_hide_events(explain, tmp_path):
     restarts = (HistoryLine(at(seconds), down_since=at(seconds - 1)) for seconds in range(30))
     text = explain("pod/shop/cart-a", record=record_of(tmp_path, *restarts, HistoryLine(at(601), pods=(EVICTED,))))
-    assert "The record has 19 earlier gaps" in text
+    assert "The history has 19 earlier gaps" in text
     assert EVICTION in text
 
 

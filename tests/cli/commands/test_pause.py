@@ -25,7 +25,7 @@ def test_pause_and_resume_need_no_settings(tmp_path: Path) -> None:
             done = CliRunner().invoke(root, [command, "--kubeconfig", kubeconfig])
             assert done.exit_code == 0, done.stderr
             assert server.objects[APPROVALS]["data"].get("paused") == paused
-        assert "note: no daemon has been the leader yet, so nothing happens yet" in done.stderr
+        assert "note: no daemon has been the leader yet, so this change has no effect until one is" in done.stderr
         wrong = CliRunner().invoke(root, ["pause", "--kubeconfig", kubeconfig, "--settings", str(tmp_path / "none")])
         assert (wrong.exit_code, wrong.stdout) == (1, ""), "a file that somebody names is not passed over"
     finally:

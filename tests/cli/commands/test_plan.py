@@ -202,7 +202,7 @@ def test_default_daemon_limits_are_reported_but_not_applied(tmp_path: Path) -> N
 def test_price_source_is_noted_for_bundled_prices_but_not_for_given_catalog(tmp_path: Path) -> None:
     said = run(*WORKERS).stderr
     assert "prices of us-east-1 are used for ap-northeast-2" in said
-    assert "2026-07; not exact" in said
+    assert "2026-07; approximate" in said
     assert "exact for on-demand" in run(*mistaken("business-hours-budgets.yaml")).stderr
     assert "prices" not in run(*world(tmp_path, pool(), pod("a"))).stderr
 
@@ -239,7 +239,7 @@ def test_unknown_kinds_are_noted(tmp_path: Path) -> None:
     done = run(*world(tmp_path, pool(), *maps, named))
     assert done.exit_code == 0
     lines = [line.rpartition("objects.json: ")[2] for line in done.stderr.splitlines()]
-    assert lines == ["ConfigMap: 2 objects ignored: a plan does not read this kind"]
+    assert lines == ["ConfigMap: 2 objects ignored: planning does not use this kind of object"]
 
 
 def test_zone_of_a_volume_is_used_for_pools_that_name_no_zones(tmp_path: Path) -> None:
@@ -262,8 +262,8 @@ def test_zone_of_a_volume_is_used_for_pools_that_name_no_zones(tmp_path: Path) -
     (bought,) = launches(planned(files))
     assert bought["zone"] == "ap-northeast-2c"
     note = (
-        "note: NodePools that specify no zones are assumed to use the zones that the rest of the input specifies: "
-        "ap-northeast-2c"
+        "note: NodePools without a zone requirement are assumed to use ap-northeast-2c, because your input names no "
+        "other zone"
     )
     assert note in run(*files).stderr.splitlines()
 
@@ -306,16 +306,23 @@ def test_empty_catalog_is_not_reported_as_missing_nodeclass(tmp_path: Path) -> N
         ("v1", "pod", "there is no such kind (did you mean Pod?)"),
         ("v1", "Pods", "there is no such kind (did you mean Pod?)"),
         ("apps/v1", "Deploymnet", "there is no such kind (did you mean Deployment?)"),
-        ("v1", "Deployment", "Deployment belongs to apps/v1, not v1"),
-        ("extensions/v1beta1", "Deployment", "Deployment belongs to apps/v1, not extensions/v1beta1"),
-        ("apps/v1", "Pod", "Pod belongs to v1, not apps/v1"),
-        ("apps/v1", "ControllerRevision", "a plan does not read this kind"),
-        ("longhorn.io/v1beta2", "Node", "a plan does not read this kind"),
+        ("v1", "Deployment", "the apiVersion of kind Deployment must be apps/v1, not v1"),
+        (
+            "extensions/v1beta1",
+            "Deployment",
+            "the apiVersion of kind Deployment must be apps/v1, not extensions/v1beta1",
+        ),
+        ("apps/v1", "Pod", "the apiVersion of kind Pod must be v1, not apps/v1"),
+        ("apps/v1", "ControllerRevision", "planning does not use this kind of object"),
+        ("longhorn.io/v1beta2", "Node", "planning does not use this kind of object"),
     ],
 )
 def test_misspelled_kind_or_wrong_api_group_gets_specific_note(version: str, kind: str, why: str) -> None:
     done = run("-f", "-", stdin=f"apiVersion: {version}\nkind: {kind}\nmetadata: {{name: a}}")
-    assert (done.exit_code, done.stderr.splitlines()[0]) == (0, f"note: -: {kind}: 1 object ignored: {why}")
+    assert (done.exit_code, done.stderr.splitlines()[0]) == (
+        0,
+        f"note: {kind} in standard input: 1 object ignored: {why}",
+    )
 
 
 def test_misspelled_kubernetes_field_is_noted_once_for_all_pods() -> None:
@@ -329,12 +336,18 @@ def test_misspelled_kubernetes_field_is_noted_once_for_all_pods() -> None:
     resources = "spec.template.spec.containers[].resources.request"
     assert done.exit_code == 0
     assert [line for line in done.stderr.splitlines() if "unknown field" in line] == [
-        "note: -: Pod/a: spec.nodeSelecter: unknown field (did you mean spec.nodeSelector?); also in 2 more",
-        f"note: -: Pod/a: {terms}Executon: unknown field (did you mean {terms}Execution?); also in 2 more",
-        "note: -: Deployment/d: spec.replica: unknown field (did you mean spec.replicas?)",
-        f"note: -: Deployment/d: {resources}: unknown field (did you mean {resources}s?)",
         (
-            "note: -: Deployment/d: spec.template.spec.containers[].imge: unknown field "
+            "note: Pod/a in standard input: spec.nodeSelecter: unknown field (did you mean spec.nodeSelector?); "
+            "the same mistake is in 2 other objects"
+        ),
+        (
+            f"note: Pod/a in standard input: {terms}Executon: unknown field (did you mean {terms}Execution?); "
+            "the same mistake is in 2 other objects"
+        ),
+        "note: Deployment/d in standard input: spec.replica: unknown field (did you mean spec.replicas?)",
+        f"note: Deployment/d in standard input: {resources}: unknown field (did you mean {resources}s?)",
+        (
+            "note: Deployment/d in standard input: spec.template.spec.containers[].imge: unknown field "
             "(did you mean spec.template.spec.containers[].image?)"
         ),
     ]

@@ -127,7 +127,10 @@ def test_ignored_kinds_share_one_note_and_those_that_make_pods_another(tmp_path:
     ]
     files = [part for n, one in enumerate(ignored) for part in ("-f", written(tmp_path, f"{n}.json", one))]
     _, (plain, with_pods) = planned(tmp_path, [], *files)
-    assert plain == "note: ConfigMap (2), NetworkPolicy (1): 3 objects ignored: a plan does not read these kinds"
+    assert (
+        plain
+        == "note: ConfigMap (2), NetworkPolicy (1): 3 objects ignored: planning does not use these kinds of object"
+    )
     assert with_pods.startswith(
         "note: Elasticsearch (1), RedisFailover (1): 2 objects ignored: the plan omits the pods"
     )

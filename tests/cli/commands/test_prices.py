@@ -118,7 +118,7 @@ def test_a_pool_for_reserved_t_instances_has_only_their_size(world, tmp_path):
         ((), 0, "has no active Reserved Instances"),
         (("-f", GENERAL), 2, "add --share"),
         (("-f", GENERAL, "--share", "0.5"), 2, "not a percentage"),
-        (("-f", GENERAL, "--share", "50%"), 1, "no commitment that NodePool general could use"),
+        (("-f", GENERAL, "--share", "50%"), 1, "no Savings Plan or Reserved Instance that NodePool general could use"),
     ],
 )
 def test_missing_commitments_or_invalid_share_is_explained(world, arguments, code, words):

@@ -298,7 +298,7 @@ def test_invalid_service_is_an_error(change, fault):
 @pytest.mark.parametrize(
     ("other", "hint"),
     [
-        (workload("old") | {"apiVersion": "extensions/v1beta1"}, "belongs to apps/v1, not extensions/v1beta1"),
+        (workload("old") | {"apiVersion": "extensions/v1beta1"}, "must be apps/v1, not extensions/v1beta1"),
         (service("api") | {"kind": "Servce"}, "did you mean Service?"),
         ({"apiVersion": "kustomize.config.k8s.io/v1beta1", "kind": "Kustomization"}, "FOLDER | joinery workloads -f -"),
         (workload("api", replicas=3), "left out: a different copy comes later"),

@@ -82,4 +82,4 @@ def test_explain_fetches_history_or_reports_that_it_cannot(joinery, records):
 
     assert f"node {claim} no longer exists" in said
     assert " launched (" in said
-    assert "its history is not available here" in joinery("explain", claim, "--folder", "elsewhere", status=1)
+    assert "object's history is not available here" in joinery("explain", claim, "--folder", "elsewhere", status=1)

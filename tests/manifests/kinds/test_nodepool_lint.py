@@ -67,7 +67,7 @@ def test_stored_nodepool_with_an_unknown_limit_still_works_and_gets_a_warning() 
         "spec.limits.CPU: no node has this resource, so this limit has no effect (did you mean cpu?)",
     )
     done = check(stored)
-    assert (done.exit_code, done.stderr) == (0, f"note: -: NodePool/pool: {pool.notes[0]}\n")
+    assert (done.exit_code, done.stderr) == (0, f"note: NodePool/pool in standard input: {pool.notes[0]}\n")
 
 
 @pytest.mark.parametrize(

@@ -142,7 +142,7 @@ def test_trial_continues_after_a_failed_step_and_a_hangup_also_removes_joinerys_
 
     assert trial.finish() != 0
     assert trial.steps("fail") == ["token", "scale up"]
-    assert "not allowed: ssm:PutParameter" in trial.report
+    assert "ssm:PutParameter: access denied" in trial.report
     assert re.search(r"\| .* Warning +FailedScheduling", trial.report)
     assert "Console of the control plane" in trial.report
     assert account.inventory() == before
