@@ -98,8 +98,8 @@ def _data_loss_warnings(assessments: list[WorkloadAssessment]) -> Iterator[Findi
     if not with_data:
         return
     message = (
-        f"{join_workload_names(with_data)} may have data that eviction would destroy, so Joinery does not update or "
-        "consolidate their nodes"
+        f"{join_workload_names(with_data)} may have data that eviction would destroy, so Joinery does not replace or "
+        "consolidate the nodes that run those pods"
     )
     fix = "to see why, and how to mark the data as disposable: `joinery workloads`"
     workloads = ", ".join(sorted(assessment.workload.key for assessment in with_data))
@@ -114,16 +114,20 @@ def _consolidation_notes(assessments: list[WorkloadAssessment]) -> Iterator[Find
         return [assessment.workload.key for assessment in assessments if assessment.on_consolidation.cause is cause]
 
     parts = []
+    short_parts = []
     if without_probe := workloads_with(DowntimeCause.NO_PROBE):
-        parts.append(f"without a readiness probe, consolidation does not evict {format_name_list(without_probe)}")
+        workloads = format_name_list(without_probe)
+        parts.append(f"consolidation skips single-replica workloads that have no readiness probe: {workloads}")
+        short_parts.append(f"without a readiness probe, consolidation does not evict {workloads}")
     if without_service := workloads_with(DowntimeCause.NO_SERVICE):
-        parts.append(f"consolidation may restart {format_name_list(without_service)}")
+        workloads = format_name_list(without_service)
+        parts.append(f"consolidation may restart single-replica workloads that have no Service in use: {workloads}")
+        short_parts.append(f"consolidation may restart {workloads}")
     if parts:
         message = "; ".join(parts)
         command = "`joinery workloads -v`"
-        yield NoteFinding(
-            REPLICAS, "ok", message, f"to see recommendations: {command}", FindingSummary(message, command)
-        )
+        summary = FindingSummary("; ".join(short_parts), command)
+        yield NoteFinding(REPLICAS, "ok", message, f"to see what you can change in each workload: {command}", summary)
 
 
 def check_target_groups(context: CheckContext) -> Iterator[Finding]:
@@ -191,8 +195,8 @@ def _check_registration_permissions(context: CheckContext, arn: str, subject: st
         denied = [action for action in WRITE_ACTIONS if not is_allowed(context, caller_role_arn(context), action, arn)]
     except AwsError as error:
         message = (
-            f"{subject} is suitable for new nodes, but the IAM permission to register targets could not be checked: "
-            f"{error}"
+            f"{subject} is suitable for new nodes, but the IAM permissions to register and deregister its targets "
+            f"could not be checked: {error}"
         )
         return Finding(GROUPS, "unknown", message)
     if denied:
@@ -225,7 +229,10 @@ def _check_attributes(context: CheckContext, arn: str, subject: str) -> Iterator
             )
             yield Finding(GROUPS, "warn", message, command_to_enable(_CONNECTION_TERMINATION_ATTRIBUTE))
     except AwsError as error:
-        message = f"could not check whether {subject} has cross-zone load balancing and connection termination: {error}"
+        message = (
+            f"could not check cross-zone load balancing and connection termination for {subject}; the request to AWS "
+            f"failed: {error}"
+        )
         yield Finding(GROUPS, "unknown", message)
 
 

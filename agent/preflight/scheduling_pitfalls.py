@@ -64,14 +64,7 @@ def check_taints(context: CheckContext) -> Iterator[Finding]:
         fix = advise_editing_manifest("NodePool", record.pool)
         yield Finding("taints", "warn", f"{record.pool}: {record.reason}", fix)
     if not current_records:
-        yield Finding(
-            "taints",
-            "ok",
-            (
-                "Joinery has no current record of new nodes repeatedly getting a taint that their NodePool does not "
-                "declare"
-            ),
-        )
+        yield Finding("taints", "ok", "no undeclared taints are known to recur on new nodes")
 
 
 def check_daemonset_tolerations(context: CheckContext) -> Iterator[Finding]:
@@ -102,16 +95,21 @@ def check_default_spread(context: CheckContext) -> Iterator[Finding]:
     scheduler_pods = context.list_objects(api_paths.pods("kube-system"), "component=kube-scheduler")
     if any(_may_have_config_file(pod) for pod in scheduler_pods):
         message = (
-            "kube-scheduler has a configuration file, and Joinery does not know which default "
-            "topologySpreadConstraints that file sets"
+            "Joinery has not read kube-scheduler's configuration file, so it does not know the default "
+            "topologySpreadConstraints, and may launch nodes that pods cannot use"
         )
         fix = (
-            f"copy the file's default constraints into the setting {SPREAD_SETTING_NAME}, or restart the daemon so "
-            "that it reads the file: `systemctl restart joinery`"
+            f"if the file is on another host, copy its defaultConstraints to {SPREAD_SETTING_NAME} in Joinery's "
+            "settings file; in either case, restart Joinery's daemon, which reads both files when it starts: "
+            "`systemctl restart joinery`"
         )
         yield Finding("scheduler", "warn", message, fix)
     else:
-        yield Finding("scheduler", "ok", "no pod of kube-scheduler names a configuration file")
+        message = (
+            "no kube-scheduler pod uses --config, so there are no custom default spread constraints for Joinery to "
+            "follow"
+        )
+        yield Finding("scheduler", "ok", message)
 
 
 def _may_have_config_file(scheduler_pod: dict[str, object]) -> bool:

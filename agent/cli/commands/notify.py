@@ -54,7 +54,8 @@ def notify(settings: str, stopped: bool) -> None:
     if stopped:
         exit_status = os.environ.get("EXIT_STATUS")
         exit_cause = f"{service_result} {exit_status}" if exit_status else service_result
-        problems = [failing_daemon_problem(socket.gethostname(), settings_error or exit_cause)]
+        cause = settings_error or f"its service ended with the result {exit_cause}"
+        problems = [failing_daemon_problem(socket.gethostname(), cause)]
         problem_began_at = None
     else:
         problems, problem_began_at = _leader_problems(loaded_settings, now)

@@ -42,8 +42,8 @@ _MESSAGE_BY_CAUSE: Final = {
     DowntimeCause.NOT_A_DEPLOYMENT: (
         "they do not belong to a Deployment, and only a Deployment can start a new pod before an old one stops"
     ),
-    DowntimeCause.HAND_OVER_OFF: "the setting handOver is off",
-    DowntimeCause.HAND_OVER_OFF_WITH_DATA: "the setting handOver is off",
+    DowntimeCause.HAND_OVER_OFF: "the setting handOver, which lets it move a pod without downtime, is off",
+    DowntimeCause.HAND_OVER_OFF_WITH_DATA: "the setting handOver, which lets it move a pod without downtime, is off",
     DowntimeCause.HAND_OVER_SECONDS_ZERO: "the setting handOverSeconds is 0",
     DowntimeCause.OPTED_OUT: f'they are annotated {names.HAND_OVER}: "false"',
     DowntimeCause.VOLUME: "they use a volume or a device",

@@ -84,7 +84,8 @@ def _anonymous_access_denied_finding(context: CheckContext, error: Denied) -> Fi
         name for name, spec in context.class_specs.items() if calls_kubeadm_join(whole_text(spec.user_data or ""))
     ]
     if not class_names:
-        return Finding("discovery", "ok", "nodes can join although the API server rejects anonymous requests")
+        message = "nodes need no anonymous access to join, so it is fine that the API server rejects it"
+        return Finding("discovery", "ok", message)
     message = (
         f"the userData of EC2NodeClass {', '.join(class_names)} calls kubeadm join, which cannot read "
         f"kube-public/cluster-info without credentials (HTTP {error.status})"

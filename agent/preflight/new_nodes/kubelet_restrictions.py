@@ -44,16 +44,17 @@ def check_node_restriction(context: CheckContext) -> Iterator[Finding]:
     the API server's pods, or from kubeadm-config if there are no such pods.
     """
     pods = context.list_objects(api_paths.pods("kube-system"), "component=kube-apiserver")
-    flags_by_source = {f"pod {pod['metadata']['name']}": _flags_of_pod(pod) for pod in pods}
+    flags_by_source = {f"kube-apiserver pod {pod['metadata']['name']}": _flags_of_pod(pod) for pod in pods}
     if not flags_by_source:
         try:
-            flags_by_source = {"kubeadm-config": _flags_in_kubeadm_config(context)}
+            flags_by_source = {"ConfigMap kubeadm-config": _flags_in_kubeadm_config(context)}
         except msgspec.MsgspecError as error:
             message = (
-                "could not check the API server's restrictions on kubelets, because no API server runs as a pod, and "
-                f"ConfigMap kubeadm-config cannot be read: {error}"
+                "could not check whether NodeRestriction and the Node authorizer are on; there is no kube-apiserver "
+                f"pod to read the flags from, and ConfigMap kubeadm-config is invalid ({error})"
             )
-            yield Finding("kubelets", "unknown", message)
+            fix = "check the API server's --enable-admission-plugins and --authorization-mode yourself"
+            yield Finding("kubelets", "unknown", message, fix)
             return
 
     minor_version = parse_minor_version(context.facts.kubernetes_version)
@@ -66,22 +67,26 @@ def _check_api_server_flags(source: str, flags: Mapping[str, str], minor_version
     check = "kubelets"
     if "NodeRestriction" not in flags.get("enable-admission-plugins", "").split(","):
         message = (
-            f"according to {source}, the admission plugin NodeRestriction is off, so any kubelet can change every Node "
-            "and pod"
+            f"the admission plugin NodeRestriction is off in the flags of {source}, so any kubelet can change every "
+            "Node and pod"
         )
         return Finding(check, "warn", message, "add NodeRestriction to the API server's --enable-admission-plugins")
     if "authorization-config" in flags:
-        message = f"according to {source}, NodeRestriction is on, and a file lists the authorizers"
-        return Finding(check, "unknown", message, f"make sure that {flags['authorization-config']} lists the type Node")
+        message = (
+            f"could not check whether the Node authorizer is on; {source} sets --authorization-config, and Joinery "
+            "does not read that file"
+        )
+        fix = f"make sure that {flags['authorization-config']} lists an authorizer with type: Node"
+        return Finding(check, "unknown", message, fix)
     authorizers = flags.get("authorization-mode", "AlwaysAllow").split(",")  # the API server's own default
     if "Node" not in authorizers or "AlwaysAllow" in authorizers:
         message = (
-            f"according to {source}, the Node authorizer is off or overridden by AlwaysAllow, so it does not limit "
+            f"the Node authorizer is off or overridden by AlwaysAllow in the flags of {source}, so it does not limit "
             "which Secrets and other objects a kubelet can read"
         )
         return Finding(check, "warn", message, "start the API server with --authorization-mode=Node,RBAC")
 
-    message = f"according to {source}, NodeRestriction and the Node authorizer are on"
+    message = f"NodeRestriction and the Node authorizer are on in the flags of {source}"
     if minor_version < _FIRST_MINOR_WITH_RESTRICTED_LISTS:
         message += (
             f"; but below Kubernetes 1.{_FIRST_MINOR_WITH_RESTRICTED_LISTS}, any kubelet is still allowed to list all "

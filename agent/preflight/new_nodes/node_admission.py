@@ -37,8 +37,9 @@ def check_admission(context: CheckContext) -> Iterator[Finding]:
         )
     elif mode == "verified":
         message = (
-            "a stolen join token can be used to pose as an instance that is still booting; to prevent that, set "
-            "admission: attested, which verifies each instance through AWS STS"
+            "only this cluster's running instances can join (admission: verified); to also keep a stolen join token "
+            "from being used to pose as one that is still booting, set admission: attested, which verifies each "
+            "instance through AWS STS"
         )
         yield Finding(CHECK, "ok", message)
     else:
@@ -108,11 +109,11 @@ def _check_profile_roles(context: CheckContext, verifier: CallerVerifier) -> Ite
         role = verifier.roles.of(profile)
         if role.name is None and profile not in context.settings.profile_roles:
             problem = (
-                f"instances with instance profile {profile} can join only if their IAM role has the same name as the "
-                "profile"
+                f"could not look up the IAM role of instance profile {profile}, so its instances can join only if the "
+                "role has the same name as the profile"
             )
-            fix = f"name the role in the settings: profileRoles: {{{profile}: ROLE}}"
-            yield Finding(CHECK, "warn", f"{problem}, because the IAM lookup failed: {role.last_error}", fix)
+            fix = f"if the names differ, add the role to Joinery's settings: profileRoles: {{{profile}: ROLE}}"
+            yield Finding(CHECK, "warn", f"{problem}; the lookup failed with: {role.last_error}", fix)
 
 
 def _classes_without_proof(context: CheckContext) -> Iterator[str]:

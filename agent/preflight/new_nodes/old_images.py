@@ -47,7 +47,9 @@ def check_image_ages(context: CheckContext, now: datetime | None = None) -> Iter
         message = _describe_age(bumpable_classes)
         command = f"`joinery ami bump {shell_quote(*bumpable_classes)}`"
         summary = FindingSummary(f"{message}; to replace its nodes", command)
-        yield Finding(CHECK, "warn", message, f"replace its nodes: {command}", summary)
+        yield Finding(
+            CHECK, "warn", message, f"to switch to the newest AMI, which replaces the nodes: {command}", summary
+        )
     if custom_image_classes:
         fix = "select a newer image in spec.amiSelectorTerms, which replaces its nodes"
         yield Finding(CHECK, "warn", _describe_age(custom_image_classes), fix)

@@ -32,7 +32,8 @@ def check_trust_policies(context: CheckContext) -> Iterator[Finding]:
             with translate_errors("iam:GetInstanceProfile"):
                 response = context.session.client("iam").get_instance_profile(InstanceProfileName=profile)
         except AwsError as error:
-            yield Finding(check, "unknown", f"the role of instance profile {profile} could not be checked: {error}")
+            message = f"could not check that only EC2 may assume the role of instance profile {profile}: {error}"
+            yield Finding(check, "unknown", message, "run the check again, or review the role's trust policy in IAM")
             continue
 
         for role in response["InstanceProfile"]["Roles"]:

@@ -25,14 +25,20 @@ def no_leader_problem(no_leader_message: str) -> Problem:
 def lease_unreadable_problem(host: str, error: str) -> Problem:
     """Return the problem that a host cannot read the Lease, and so cannot tell whether there is a leader."""
     title = f"{host} cannot tell whether there is a leader"
-    message = f"{title}: {error}; on that host, see: `systemctl status joinery`, and: `joinery check`"
+    message = (
+        f"{title}; Joinery on host {host} cannot read its leader-election Lease from the API server: {error}; to see "
+        "whether the daemon runs on that host: `systemctl status joinery`; to test its access: `joinery check`"
+    )
     return Problem("Lease", "joinery", "LeaseUnreadable", message, title=title, topic=DAEMON_DOWN)
 
 
 def failing_daemon_problem(host: str, cause: str) -> Problem:
     """Return the problem that systemd keeps having to restart the daemon on a host."""
     title = f"the daemon on {host} keeps failing"
-    message = f"{title}: {cause}; systemd keeps restarting the daemon; to see why: `journalctl -u joinery -n 50`"
+    message = (
+        f"{title}: {cause}; systemd restarts it each time; to see why it fails, run on that host: `journalctl -u "
+        "joinery -n 50`"
+    )
     return Problem("Daemon", "service", "DaemonFails", message, title=title, topic=DAEMON_DOWN)
 
 
@@ -59,7 +65,10 @@ def find_token_expiry_problems(expires_at: datetime | None, now: datetime) -> It
 def token_renewal_problem(error: str) -> Problem:
     """Return the problem that the daemon failed to check or replace the bootstrap token."""
     title = "the bootstrap token is not being renewed"
-    message = f"{title}: {error}; see: `joinery token verify`"
+    message = (
+        f"{title}; new nodes cannot join once it expires; Joinery keeps retrying, and its last attempt failed with: "
+        f"{error}; to test the current token: `joinery token verify`"
+    )
     return Problem("Token", "bootstrap", "TokenNotRenewed", message, title=title, topic="token")
 
 
@@ -67,8 +76,8 @@ def credential_renewal_problem(error: str) -> Problem:
     """Return the problem that the daemon failed to replace its own token for the API server."""
     title = "the daemon cannot renew its credential"
     message = (
-        f"{title}: {error}; the daemon loses access to the API server when its ServiceAccount token expires; see: "
-        "`joinery check`"
+        f"{title}; it loses access to the API server when its ServiceAccount token expires; the last attempt failed "
+        f"with: {error}; to check the daemon's access: `joinery check`"
     )
     return Problem("Daemon", "credential", "CredentialNotRenewed", message, title=title)
 
@@ -80,9 +89,9 @@ def hand_over_denied_problem() -> Problem:
     """
     title = "handOver is on, but the daemon lacks permission to patch pods"
     message = (
-        f"{title}; so Joinery cannot start a replacement pod before an eviction: consolidation skips single-replica "
-        "workloads, and other evictions cause downtime for them; before Kubernetes 1.30, set handOver: false; from "
-        "1.30 on, grant the permission: `joinery install`"
+        f"{title}, so Joinery cannot start a replacement pod before an eviction. Single-replica workloads are not "
+        "consolidated, and have downtime in other evictions. The setting needs Kubernetes 1.30 or later, so on an "
+        "older cluster, set handOver: false; otherwise, grant the permission: `joinery install`"
     )
     return Problem("Daemon", "rights", "HandOverDenied", message, title=title)
 
@@ -91,7 +100,7 @@ def prices_unreadable_problem(capacity_type: str, error: str, fallback: str, *, 
     """Return the problem that on-demand or spot prices cannot be read. ``fallback`` says which are used instead."""
     name = f"{capacity_type} prices"
     title = f"{name} cannot be read"
-    message = f"{title}, so costs and maxPricePerHour are based on {fallback}: {error}"
+    message = f"{title}: {error}; until Joinery can read them, costs and maxPricePerHour are based on {fallback}"
     return Problem("Daemon", name, "PricesUnreadable", message, title, handled=not needs_action, topic="prices")
 
 

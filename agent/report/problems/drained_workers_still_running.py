@@ -86,7 +86,8 @@ def _running_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: 
     title = f"{pluralize(len(nodes), 'drained instance')} {state}, {_describe_monthly_cost(nodes, prices)}"
     pronoun = _singular_or_plural(nodes, "it", "them")
     message = (
-        f"{title}; you pay until you terminate {pronoun}; {_termination_advice(nodes)}; "
+        f"{title}; Joinery has drained {_describe_nodes(nodes)}, but leaves termination to you; "
+        f"{_termination_advice(nodes)}; "
         f"to keep {pronoun} for rollback and silence this warning: "
         f"{protect_nodes(*_names_for_command(nodes))}"
     )
@@ -98,7 +99,7 @@ def _retained_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices:
     cost = _describe_monthly_cost(nodes, prices)
     verb = _singular_or_plural(nodes, "is", "are")
     title = f"{pluralize(len(nodes), 'drained instance')} {verb} retained for rollback, {cost}"
-    message = f"{title}; {_termination_advice(nodes)}"
+    message = f"{title}; you can still undo the drain of {_describe_nodes(nodes)}; {_termination_advice(nodes)}"
     return Problem("Cluster", snapshot.cluster.name, "MachinesKept", message, title, handled=True)
 
 
@@ -106,13 +107,12 @@ def _stopped_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: 
     verb = _singular_or_plural(nodes, "seems", "seem")
     title = f"{pluralize(len(nodes), 'drained instance')} {verb} to be stopped or terminated"
     has_price = any(prices[node.name] for node in nodes)
-    cost_caveat = (
-        "; Joinery counts an instance in the cluster's cost until you delete its Node object" if has_price else ""
-    )
+    cost_caveat = "; Joinery's cost reports include an instance until its Node object is deleted" if has_price else ""
     they_are = _singular_or_plural(nodes, "it is", "they are")
     message = (
-        f"{title}; you still pay for a stopped instance's disks{cost_caveat}; "
-        f"once {they_are} terminated: `kubectl delete node {shell_quote(*_names_for_command(nodes))}`"
+        f"{title}; this affects {_describe_nodes(nodes)}; if an instance is only stopped, you still pay for its "
+        f"disks{cost_caveat}; once {they_are} terminated, remove what is left in Kubernetes: `kubectl delete node "
+        f"{shell_quote(*_names_for_command(nodes))}`"
     )
     return Problem("Cluster", snapshot.cluster.name, "MachinesOff", message, title, handled=True)
 
@@ -144,8 +144,14 @@ def _termination_advice(nodes: Sequence[Node]) -> str:
     if len(nodes) > MAX_NODES_IN_COMMAND:
         covered = f"the first {MAX_NODES_IN_COMMAND}"
     return (
-        f"to print the commands that terminate {covered}: `joinery replace {shell_quote(*_names_for_command(nodes))}`"
+        f"to print the commands that terminate {covered}, run the replace command again: `joinery replace "
+        f"{shell_quote(*_names_for_command(nodes))}`"
     )
+
+
+def _describe_nodes(nodes: Sequence[Node]) -> str:
+    others = f" and {len(nodes) - 1} more" if len(nodes) > 1 else ""
+    return f"node {nodes[0].name}{others}"
 
 
 def _names_for_command(nodes: Sequence[Node]) -> list[str]:

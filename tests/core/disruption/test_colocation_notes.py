@@ -68,7 +68,11 @@ def test_status_shows_the_memory_taint():
     ("snapshot", "why", "command"),
     [
         (cluster(home()), "no second worker", "deployment"),
-        (cluster(settings=replace(HAND_OVER, hand_over=False)), "the setting handOver is off", "deployment"),
+        (
+            cluster(settings=replace(HAND_OVER, hand_over=False)),
+            "the setting handOver, which lets it move a pod without downtime, is off",
+            "deployment",
+        ),
         (stateful_set(), "they do not belong to a Deployment", "statefulset"),
     ],
     ids=["one node", "handOver off", "StatefulSet"],

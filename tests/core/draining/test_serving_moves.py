@@ -632,7 +632,8 @@ def test_explain_names_the_hand_over_setting_only_where_it_is_missing():
         found = single(web("a", NEW), **fields)
         return node_text(explain_node(found, decide(found), NEW.id))
 
-    assert "default/web: it has one replica, and the setting handOver is off" in text(settings=DecisionSettings())
+    cause = "it has one replica, and the setting handOver (start the new pod first) is off"
+    assert f"default/web: {cause}" in text(settings=DecisionSettings())
     assert "interrupts" not in text()
     assert "causes downtime" not in text()
     worker = text(settings=DecisionSettings(), services=())

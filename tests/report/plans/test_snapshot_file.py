@@ -48,10 +48,10 @@ def test_requests_and_ids_of_tokens_are_left_out() -> None:
 @pytest.mark.parametrize(
     ("raw", "words"),
     [
-        (b"", "is not a snapshot that this version can read"),
-        (b"\xff", "is not a snapshot that this version can read"),
-        (b"{}", "is not a snapshot that this version can read"),
-        (encode(snapshot()).replace(b"v1alpha1", b"v2"), "is a Snapshot of joinery.sh/v2, not a Snapshot of"),
+        (b"", "not in a format that this version of Joinery reads"),
+        (b"\xff", "not in a format that this version of Joinery reads"),
+        (b"{}", "not in a format that this version of Joinery reads"),
+        (encode(snapshot()).replace(b"v1alpha1", b"v2"), "apiVersion joinery.sh/v2, but .* only kind Snapshot"),
     ],
 )
 def test_file_that_is_not_a_snapshot_is_rejected(raw: bytes, words: str) -> None:
@@ -74,7 +74,7 @@ def test_a_plan_is_saved_and_replayed_to_the_same_bytes(tmp_path: Path) -> None:
     ("arguments", "code", "words"),
     [
         (["--snapshot", "none"], 1, "none: cannot be read: no such file or directory"),
-        (["--snapshot", str(Path(__file__))], 1, "is not a snapshot that this version can read"),
+        (["--snapshot", str(Path(__file__))], 1, "not in a format that this version of Joinery reads"),
         (["--snapshot", "x", *WORKERS, "--set", "maxNodes=1"], 2, "omit -f, --set"),
         ([*WORKERS, "--save", "/none/x"], 1, "/none/x: cannot be written: no such file or directory"),
     ],

@@ -18,7 +18,9 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Pod, PodDisruptionBudget
 
-MAINTENANCE_WINDOW_ADVICE: Final = "to choose when it restarts, give its NodePool a maintenance window"
+MAINTENANCE_WINDOW_ADVICE: Final = (
+    "to choose when it restarts, set a maintenance window in its NodePool's spec.disruption.budgets"
+)
 """The advice for a workload whose downtime cannot be avoided."""
 
 
@@ -51,7 +53,7 @@ class DowntimeCause(Enum):
     )
     HAND_OVER_OFF = (
         "no-hand-over",
-        "it has one replica, and the setting handOver is off",
+        "it has one replica, and the setting handOver (start the new pod first) is off",
         SuggestedEdit.ENABLE_HAND_OVER,
     )
     # Like HAND_OVER_OFF, for a pod that seems to have data, and so must not be advised to run a second replica. Its
