@@ -31,7 +31,7 @@ from agent.settings import Settings, SettingsError, keys_without_value
 
 _NEEDS_TEST_LAUNCH: Final = FindingSummary("not fully checked without a test launch", "`joinery try NODEPOOL`")
 """The brief form of all findings that only a real launch can settle. It is printed once, because they are all equal."""
-_SUBJECT_AND_TEXT: Final = re.compile(r"([a-z0-9.-]+): (.*)", re.DOTALL)
+_SUBJECT_AND_TEXT: Final = re.compile(r"((?:EC2NodeClass )?[a-z0-9.-]+): (.*)", re.DOTALL)
 """Matches a message that begins with the name of the object that it is about."""
 
 

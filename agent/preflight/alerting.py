@@ -39,8 +39,8 @@ def check_notification_urls(context: CheckContext) -> Iterator[Finding]:
             consequence = "you are notified only if the daemon is down, not of other problems"
         else:
             consequence = "nobody is notified when something fails"
-        message = f"{consequence}, unless Prometheus alerts on the daemon's metrics"
-        fix = f"set webhookUrl to a webhook of your chat, {where_to_set}"
+        message = f"{consequence}; ignore this if Prometheus alerts on the daemon's metrics"
+        fix = f"set webhookUrl to your chat's webhook, {where_to_set}"
         yield Finding(CHECK, "warn", message, fix, FindingSummary(f"{consequence}; set webhookUrl"))
     elif _HEARTBEAT not in configured_settings:
         message = (
@@ -53,7 +53,7 @@ def check_notification_urls(context: CheckContext) -> Iterator[Finding]:
         yield Finding(CHECK, "ok", "webhookUrl and heartbeatUrl are set on the daemon's host")
     elif all(webhook.host_of(url) for url in urls.values()):  # an invalid URL was reported above
         chat_host, monitor_host = map(webhook.host_of, urls.values())
-        message = f"problems are sent to {chat_host} and a heartbeat to {monitor_host}; to test both, add --send-test"
+        message = f"alerts go to {chat_host}, and heartbeats go to {monitor_host}; to test both, add --send-test"
         yield Finding(CHECK, "ok", message)
 
 
@@ -61,7 +61,8 @@ def send_test(settings: Settings) -> Iterator[Finding]:
     """Post a test message and send one heartbeat, and yield the result of each. It is a failure if neither is set."""
     urls = _urls_by_setting(settings)
     if not urls:
-        yield Finding(CHECK, "fail", "no test was sent: the settings have neither webhookUrl nor heartbeatUrl")
+        message = "no test notification was sent, because neither webhookUrl nor heartbeatUrl is set"
+        yield Finding(CHECK, "fail", message, "set at least one of them in Joinery's settings")
     text = f"this is a test from joinery check on {socket.gethostname()}; nothing needs to be done"
     test_problem = Problem("", "", "", text)  # only a message, without kind, name or code
     for setting, url in urls.items():

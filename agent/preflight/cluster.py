@@ -64,8 +64,10 @@ def check_api_server(context: CheckContext) -> Iterator[Finding]:
     versions = control_plane_versions(context.api)
     oldest_version = versions[0]
     if parse_minor_version(oldest_version) < OLDEST_SUPPORTED_MINOR:
-        message = f"{context.api.server} runs {', '.join(versions)}"
-        yield Finding("api-server", "fail", message, f"upgrade to 1.{OLDEST_SUPPORTED_MINOR} or newer")
+        required = f"1.{OLDEST_SUPPORTED_MINOR} or newer"
+        message = f"the control plane at {context.api.server} runs Kubernetes {', '.join(versions)}"
+        fix = f"upgrade every control-plane node to {required}"
+        yield Finding("api-server", "fail", f"{message}; {oldest_version} is too old for Joinery", fix)
     else:
         yield Finding("api-server", "ok", f"{context.api.server} responds, {', '.join(versions)}")
 
@@ -182,8 +184,8 @@ def check_credential(context: CheckContext) -> Iterator[Finding]:
     path = token_file(context.kubeconfig)
     if path is None:
         message = (
-            f"{context.kubeconfig} names no token file, so it is not the daemon's kubeconfig, and the expiry of the "
-            "daemon's token was not checked"
+            f"the expiry of the daemon's token was not checked, because {context.kubeconfig} is not the daemon's "
+            "kubeconfig (it has no tokenFile); to check it, run this check with the daemon's kubeconfig"
         )
         yield Finding("credential", "unknown", message)
         return

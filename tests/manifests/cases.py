@@ -195,7 +195,8 @@ POOL_CASES = (
         server=False,
     ),
     pool(
-        'spec.disruption.budgets[0].schedule: "0 0 L * *" is not a cron schedule of five fields',
+        'spec.disruption.budgets[0].schedule: the cron schedule "0 0 L * *" uses L (last day) or # (nth weekday), '
+        "which is not supported; list the days instead, by number or name",
         ("spec.disruption.budgets", [{"schedule": "0 0 L * *", "duration": "1h"}]),
         server=False,
     ),

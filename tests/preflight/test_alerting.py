@@ -16,7 +16,7 @@ CHAT, MONITOR = "webhookUrl=http://127.0.0.1:1/secret", "heartbeatUrl=http://127
         ((), "warn", "nobody is notified when something fails"),
         ((MONITOR,), "warn", "only if the daemon is down"),
         ((CHAT,), "warn", "nobody is notified if the daemon's host fails"),
-        ((CHAT, MONITOR), "ok", "problems are sent to 127.0.0.1"),
+        ((CHAT, MONITOR), "ok", "alerts go to 127.0.0.1"),
         (("webhookUrl=chat/secret", MONITOR), "fail", "webhookUrl is not a URL"),
     ],
 )

@@ -52,10 +52,8 @@ def notify(settings: str, stopped: bool) -> None:
 
     now = utc_now()
     if stopped:
-        exit_status = os.environ.get("EXIT_STATUS")
-        exit_cause = f"{service_result} {exit_status}" if exit_status else service_result
-        cause = settings_error or f"its service ended with the result {exit_cause}"
-        problems = [failing_daemon_problem(socket.gethostname(), cause)]
+        exit_cause = _describe_exit(service_result, os.environ.get("EXIT_STATUS", ""))
+        problems = [failing_daemon_problem(socket.gethostname(), settings_error or exit_cause)]
         problem_began_at = None
     else:
         problems, problem_began_at = _leader_problems(loaded_settings, now)
@@ -73,6 +71,15 @@ def notify(settings: str, stopped: bool) -> None:
         click.echo(problem.message)
     if webhook.failure:
         raise click.ClickException(f"posting to webhookUrl failed: {webhook.failure}")
+
+
+def _describe_exit(service_result: str, exit_status: str) -> str:
+    """Return how the daemon ended, from systemd's $SERVICE_RESULT and $EXIT_STATUS. The latter may be empty."""
+    if exit_status and service_result in {"signal", "core-dump"}:
+        return f"it was killed by the signal {exit_status}"
+    if exit_status and service_result == "exit-code":
+        return f"it exited with code {exit_status}"
+    return f'it stopped with the systemd result "{service_result}"'
 
 
 def _read_settings(path: str) -> tuple[Settings, str]:

@@ -113,19 +113,27 @@ def _interpret_dry_run_error(context: CheckContext, action: str, error: AwsError
     """Return the finding for EC2's response to a dry run, which is an error even if the call would succeed."""
     if error.code == _DRY_RUN_SUCCESS_CODE:
         return Finding(CHECK, "ok", f"{action} is allowed")
+    cause = str(error).removeprefix(f"{action}: ")
     # This comes before ``Denied``, because a restriction of the account applies whoever the caller is.
     if error.code == FREE_PLAN or error.code in ACCOUNT_RESTRICTIONS:
-        return Finding(CHECK, "fail", f"{action} would be rejected: {error}")
+        return Finding(CHECK, "fail", f"EC2 would reject {action}: {cause}")
     if isinstance(error, Denied):
         if not context.is_daemon:
             return Finding(CHECK, "unknown", f"with your credentials, not the daemon's: {action} is not allowed")
         return Finding(CHECK, "fail", str(error), fix_for(error, context))
     if isinstance(error, CapacityUnavailable):
-        return Finding(CHECK, "ok", f"{action} is allowed (EC2 adds: {error})")
+        return Finding(CHECK, "ok", f"{action} is allowed (EC2 adds: {cause})")
     if isinstance(error, Retryable | Throttled):
-        return Finding(CHECK, "unknown", f"could not be tested: {error}", "run the check again")
+        # The error's advice, after a semicolon, is meant for real calls.
+        message = f"{action} could not be tested, because its dry run (which changes nothing) failed: "
+        return Finding(CHECK, "unknown", message + cause.partition("; ")[0], "run the check again")
     level: Level = "fail" if isinstance(error, Invalid) else "warn"
-    return Finding(CHECK, level, f"{action} would be rejected: {error}", "check this EC2NodeClass")
+    return Finding(
+        CHECK,
+        level,
+        f"EC2 would reject {action}: {cause}",
+        "if the error names a value from the EC2NodeClass, correct it there",
+    )
 
 
 def _pool_candidates(
@@ -181,7 +189,7 @@ def _dry_run_launch(
         user_data = render_user_data(spec, context.facts, manifest.meta.annotations, render_options(context.settings))
         content = template_content(spec, resolved, ClassName(class_name), user_data, ipv6=needs_ipv6)
     except (UserDataRenderError, Invalid) as error:
-        yield Finding(CHECK, "fail", f"{class_name}: {error}")
+        yield Finding(CHECK, "fail", f"EC2NodeClass {class_name}: {error}")
         return
 
     capacity_type = candidates.capacity_type
@@ -211,7 +219,9 @@ def _dry_run_run_instances(
     # An error's text may have advice after a semicolon. The offering is inserted before that.
     result, separator, advice = finding.message.partition("; ")
     offering_text = f"{capacity_type} {offering.instance_type} in {offering.zone}"
-    return msgspec.structs.replace(finding, message=f"{class_name}: {result} ({offering_text}){separator}{advice}")
+    return msgspec.structs.replace(
+        finding, message=f"EC2NodeClass {class_name}: {result} ({offering_text}){separator}{advice}"
+    )
 
 
 def _dry_run_create_fleet(
@@ -240,10 +250,13 @@ def _dry_run_create_fleet(
     is_made_up_template_denied = not templates and "launch-template/*" in finding.message
     if _MADE_UP_TEMPLATE_ID in finding.message or is_made_up_template_denied:
         message = (
-            f"{class_name}: ec2:CreateFleet cannot be fully tested until the first launch creates a launch template"
+            f"EC2NodeClass {class_name}: ec2:CreateFleet cannot be fully tested until the first launch creates a "
+            "launch template"
         )
-        return UntestedFinding(CHECK, "unknown", message, "to launch one instance: `joinery try NODEPOOL`")
-    return msgspec.structs.replace(finding, message=f"{class_name}: {finding.message}")
+        return UntestedFinding(
+            CHECK, "unknown", message, "to test it by launching one instance: `joinery try NODEPOOL`"
+        )
+    return msgspec.structs.replace(finding, message=f"EC2NodeClass {class_name}: {finding.message}")
 
 
 def _small_offering(resolved: ResolvedClass) -> FleetOverride:
@@ -282,7 +295,9 @@ def _check_ipv6_subnets(context: CheckContext, resolved: ResolvedClass, class_na
         has_ipv6 = any(block.get("Ipv6CidrBlockState", {}).get("State") == "associated" for block in blocks)
         if not has_ipv6:
             subnet_id = subnet["SubnetId"]
-            message = f"{class_name}: subnet {subnet_id} has no IPv6 addresses, which nodes of this cluster need"
+            message = (
+                f"EC2NodeClass {class_name}: subnet {subnet_id} has no IPv6 addresses, which this cluster's nodes need"
+            )
             fix = "associate an IPv6 CIDR block with the subnet, or remove the subnet from subnetSelectorTerms"
             yield Finding(CHECK, "fail", message, fix)
 
@@ -295,9 +310,12 @@ def _kms_key_findings(class_name: str, spec: EC2NodeClassSpec) -> Iterator[Findi
     disks = (mapping.ebs for mapping in spec.block_device_mappings if mapping.ebs is not None)
     keys = {disk.kms_key_id for disk in disks if disk.kms_key_id}
     for key in sorted(keys):
-        message = f"{class_name}: Joinery cannot check whether it is allowed to encrypt disks with the KMS key {key}"
+        message = (
+            f"EC2NodeClass {class_name}: Joinery cannot check whether it is allowed to encrypt disks with the KMS key "
+            f"{key}"
+        )
         fix = (
-            "see docs/operate/iam.md, Encrypted disks; without those permissions, instances terminate at once "
-            "(Client.InternalError)"
+            "if the key is customer managed, grant the KMS permissions in docs/operate/iam.md, Encrypted disks; "
+            "without them, instances terminate right after launch (Client.InternalError)"
         )
         yield Finding(CHECK, "unknown", message, fix)

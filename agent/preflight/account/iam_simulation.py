@@ -48,10 +48,12 @@ def downgrade_for_other_credentials(check: str, message: str) -> Finding:
 def check_node_roles(context: CheckContext) -> Iterator[Finding]:
     """Check that the IAM role of each EC2NodeClass may read the join parameters."""
     if context.classes and not context.node_roles:
-        yield Finding("node-role", "unknown", "no EC2NodeClass has a role; see nodeclass")
+        message = "the nodes' IAM permissions were not checked, because no EC2NodeClass has a role that could be read"
+        fix = "check each EC2NodeClass's role or instanceProfile, and that iam:GetInstanceProfile is allowed"
+        yield Finding("node-role", "unknown", message, fix)
     for class_name, role in context.node_roles.items():
         yield _check_parameter_access(
-            context, "node-role", f"instances of {class_name} ({role})", role, _READ_PARAMETER
+            context, "node-role", f"the node role of EC2NodeClass {class_name} ({role})", role, _READ_PARAMETER
         )
     if context.settings.kms_key_id and context.node_roles:
         message = f"Joinery cannot check whether nodes may decrypt with {context.settings.kms_key_id}"
@@ -63,10 +65,12 @@ def check_token_permissions(context: CheckContext) -> Iterator[Finding]:
     """Check that the daemon's IAM role may write the join parameters. Nothing is written."""
     if context.is_daemon:
         role = caller_role_arn(context)
-        yield _check_parameter_access(context, "token-rights", f"this host ({role})", role, _WRITE_PARAMETER)
+        yield _check_parameter_access(context, "token-rights", f"this host's role ({role})", role, _WRITE_PARAMETER)
         return
     for role in context.daemon_roles or ():  # None only if ``is_daemon``
-        yield _check_parameter_access(context, "token-rights", f"the control plane ({role})", role, _WRITE_PARAMETER)
+        yield _check_parameter_access(
+            context, "token-rights", f"the control plane's role ({role})", role, _WRITE_PARAMETER
+        )
 
 
 def check_caller(context: CheckContext) -> Iterator[Finding]:
@@ -130,17 +134,18 @@ def _check_parameter_access(context: CheckContext, check: str, subject: str, rol
     except AwsError as error:
         # ``denial`` is None if no IAM policy has caused the error, as with missing credentials.
         is_simulation_denied = isinstance(error, Denied) and error.denial is not None
+        message = f"it could not be checked whether {subject} may call {action} on Joinery's join parameters"
         if is_simulation_denied:
             fix = (
                 f"to check this, use AWS credentials that are allowed to call {SIMULATE_ACTION}; the daemon does not "
                 "need that permission"
             )
-            return UntestedFinding(check, "unknown", f"{subject}: could not be checked", fix)
-        return Finding(check, "unknown", f"{subject}: could not be checked: {error}")
+            return UntestedFinding(check, "unknown", message, fix)
+        return Finding(check, "unknown", f"{message}: {error}")
     if denied:
-        fix = f"add to {role}: `{_statements_to_add(context, action, denied)}`"
-        return Finding(check, "fail", f"{subject}: {action} is not allowed on {' and '.join(denied)}", fix)
-    return Finding(check, "ok", f"{subject}: {action} is allowed on {' and '.join(parameters)}")
+        fix = f"add this to the role's IAM policy: `{_statements_to_add(context, action, denied)}`"
+        return Finding(check, "fail", f"{subject} is not allowed to call {action} on {' and '.join(denied)}", fix)
+    return Finding(check, "ok", f"{subject} is allowed to call {action} on {' and '.join(parameters)}")
 
 
 def _statements_to_add(context: CheckContext, action: str, parameters: Sequence[str]) -> str:
@@ -182,7 +187,10 @@ def is_allowed(
     for denial in denials:
         # The simulator ignores the conditions of service control policies, and so denies calls that work.
         if denial.get("OrganizationsDecisionDetail", {}).get("AllowedByOrganizations") is False:
-            message = f"IAM's simulator cannot tell whether your organization's policies allow {action}"
+            message = (
+                f"the IAM policy simulator cannot tell whether your service control policies (SCPs) allow {action}, "
+                "because it ignores their conditions; check in AWS Organizations that no SCP denies it"
+            )
             raise Invalid(message, code="OrganizationsDecision", operation=SIMULATE_ACTION)
     return not denials
 

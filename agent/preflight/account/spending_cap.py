@@ -52,13 +52,19 @@ def _unreadable_prices_finding(context: CheckContext, error: AwsError) -> Findin
     # The daemon falls back on the prices that ship with Joinery: older ones of this region (``exact``), or else those
     # of another region.
     table = bundled_price_table(context.settings.region)
-    date_or_region = table.date if table.exact else load_bundled_catalog().region
-    fix = fix_for(error, context) if isinstance(error, Denied) else "let the control plane reach the Price List API"
+    origin = f"from {table.date}" if table.exact else f"for {load_bundled_catalog().region}"
+    if isinstance(error, Denied):
+        cause, fix = str(error), fix_for(error, context)
+    else:
+        cause, _, advice = str(error).partition("; ")
+        fix = advice or "check that the control plane can reach the Price List API"
     if not context.is_daemon:
         return Finding("prices", "unknown", f"with your credentials, not the daemon's: {error}")
-    return Finding(
-        "prices", "warn", f"costs and maxPricePerHour use the bundled prices of {date_or_region}: {error}", fix
+    message = (
+        f"the AWS Price List API cannot be read, so costs and maxPricePerHour use Joinery's bundled prices {origin}; "
+        f"the error was {cause}"
     )
+    return Finding("prices", "warn", message, fix)
 
 
 def check_earlier_clusters(context: CheckContext) -> Iterator[Finding]:

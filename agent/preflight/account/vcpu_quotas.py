@@ -41,7 +41,7 @@ def check_quotas(context: CheckContext) -> Iterator[Finding]:
             quota = read_vcpu_quota(context.session, quota_code)
         except (Denied, Gone) as error:
             fix = f"to check it, allow `{statements_for(READ_QUOTA_ACTION, context)}`"
-            yield Finding("quota", "unknown", f"vCPUs of {capacity_type} instances: {error}", fix)
+            yield Finding("quota", "unknown", f"the {capacity_type} vCPU quota cannot be read: {error}", fix)
             continue
         yield compare_quota(capacity_type, quota, pools, used_vcpus[capacity_type])
 
@@ -55,14 +55,19 @@ def compare_quota(capacity_type: str, quota: int, pools: Sequence[NodePool], use
     limits_millicores = [pool.limits[CPU] for pool in pools if CPU in pool.limits]
     limit_vcpus = sum(limits_millicores) // 1000
     usage = f", of which {used} are in use" if used else ""
-    message = f"{quota} vCPUs of {capacity_type} instances{usage}; NodePools are limited to {limit_vcpus}"
-    if len(limits_millicores) < len(pools):
-        message += ", and some have no limit"
+    limits = f"the CPU limits of the NodePools that allow {capacity_type} total {limit_vcpus} vCPUs"
+    if not limits_millicores:
+        limits = f"no NodePool that allows {capacity_type} has a CPU limit, so nodes can use up the quota"
+    elif len(limits_millicores) < len(pools):
+        limits += ", but some have no limit"
+    elif used + limit_vcpus <= quota and quota - used >= _SMALLEST_INSTANCE_VCPUS:
+        limits += ", which fits"
+    message = f"the EC2 quota for {capacity_type} instances is {quota} vCPUs{usage}; {limits}"
 
     name = quota_name(_STANDARD_INSTANCE_TYPE, capacity_type)
     fix = f'raise "{name}" in the AWS console, under Service Quotas, Amazon EC2'
     if quota - used < _SMALLEST_INSTANCE_VCPUS:
-        return Finding("quota", "fail", f"another node would exceed the EC2 vCPU quota; the quota is {message}", fix)
+        return Finding("quota", "fail", f"another node would exceed the EC2 vCPU quota; {message}", fix)
     if limit_vcpus > quota:
         return Finding("quota", "warn", message, f"{fix}, or lower the NodePools' limits")
     return Finding("quota", "ok", message)

@@ -88,9 +88,7 @@ def test_notification_is_sent_after_api_server_denies_two_requests(
     assert ["cannot tell whether there is a leader" in line for line in chat.lines] == [True]
 
 
-@pytest.mark.parametrize(
-    ("more", "why"), [("", "Its service ended with the result signal KILL."), ("maxNodes: [\n", " is not valid.")]
-)
+@pytest.mark.parametrize(("more", "why"), [("", "killed by the signal KILL."), ("maxNodes: [\n", " is not valid.")])
 def test_repeated_daemon_failure_is_notified_even_with_invalid_settings(
     settings: Path, chat: Chat, more: str, why: str
 ) -> None:

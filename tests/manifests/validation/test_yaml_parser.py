@@ -30,7 +30,7 @@ def test_invalid_yaml_is_reported_with_its_line_number() -> None:
     ("text", "why"),
     [
         ("a:\n  b: 1\n\tc: 2\n", "line 3 is indented with a tab, but YAML allows only spaces"),
-        ("```yaml\na: 1\n```\n", "line 1 is the fence of a code block; remove it"),
+        ("```yaml\na: 1\n```\n", "line 1 is a Markdown code block marker (three backticks); remove all such lines"),
         (
             "a:\u00a01\nb: 2\n",
             "line 1 has a non-breaking or wide space, probably from copied text; replace it by an ordinary one",
@@ -105,11 +105,27 @@ def tenfold(times: int) -> str:
 
 @pytest.mark.parametrize("text", ["a: &a [*a]", tenfold(8)], ids=["refers to itself", "tenfold"])
 def test_file_that_expands_too_far_or_refers_to_itself_is_rejected(text: str) -> None:
-    assert faults(text) == ["f: YAML: expands to more than 5,000,000 values, or refers to itself"]
+    assert faults(text) == [
+        "f: YAML: its aliases (*name) are circular or expand to more than 5,000,000 values; use fewer aliases"
+    ]
 
 
 def test_number_with_thousands_of_digits_is_an_error() -> None:
-    assert len(faults("a: " + "9" * 5000)) == 1
+    [fault] = faults("a: " + "9" * 5000)
+    assert "a number has 5000 digits" in fault
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("a: !Sub x", "line 1, column 4: the YAML tag !Sub is not supported"),
+        ("a: b: c", "line 1, column 5: YAML does not allow a colon here"),
+        ("a: [1\nb: 2", 'line 2, column 2: a comma or the closing "]" is missing'),
+    ],
+)
+def test_obscure_parser_message_is_reworded(text: str, words: str) -> None:
+    [fault] = faults(text)
+    assert words in fault
 
 
 def test_too_deeply_nested_file_is_an_error() -> None:

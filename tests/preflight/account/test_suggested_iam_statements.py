@@ -168,7 +168,7 @@ def test_node_role_that_can_read_only_the_token_is_reported_with_the_missing_sta
     iam.documents["node"] = [{"Statement": [{**statement, "Resource": statement["Resource"][0]}]}]
     [found] = iam_simulation.check_node_roles(site)
     assert found.level == "fail"
-    assert found.message.endswith(f"ssm:GetParameter is not allowed on {FACTS}")
+    assert found.message.endswith(f"is not allowed to call ssm:GetParameter on {FACTS}")
     [missing] = json.loads(found.fix.split("`")[1])
     assert missing["Resource"] == [f"arn:aws:ssm:{REGION}:{ACCOUNT}:parameter{FACTS}"]
 

@@ -46,7 +46,10 @@ def _pool(name: str, cpu_milli: int | None, capacity_type: str = "on-demand") ->
 def test_nodepool_limits_above_the_account_quota_are_reported() -> None:
     found = compare_quota("on-demand", 32, [_pool("a", 20_000), _pool("b", 13_000)])
     assert found.level == "warn"
-    assert found.message == "32 vCPUs of on-demand instances; NodePools are limited to 33"
+    assert found.message == (
+        "the EC2 quota for on-demand instances is 32 vCPUs; "
+        "the CPU limits of the NodePools that allow on-demand total 33 vCPUs"
+    )
     assert "Service Quotas" in found.fix
 
 
@@ -60,7 +63,7 @@ def test_quota_too_full_for_one_more_node_is_reported() -> None:
     assert (found.level, *found.message.split("; ")[:2]) == (
         "fail",
         "another node would exceed the EC2 vCPU quota",
-        "the quota is 5 vCPUs of on-demand instances, of which 4 are in use",
+        "the EC2 quota for on-demand instances is 5 vCPUs, of which 4 are in use",
     )
     assert compare_quota("on-demand", 6, [_pool("a", 2_000)], used=4).level == "ok"
 

@@ -100,6 +100,6 @@ def format_fixes(fixes: Iterable[SuggestedFix]) -> str:
 def _format_fix(edits: SuggestedFix) -> str:
     if len(edits) == 1:
         return edits[0].value
-    quantifier = "both" if len(edits) == 2 else "all these"  # noqa: PLR2004
-    numbered_edits = ", ".join(f"({number}) {edit}" for number, edit in enumerate(edits, start=1))
-    return f"make {quantifier} edits: {numbered_edits}"
+    quantifier = "both" if len(edits) == 2 else "all"  # noqa: PLR2004
+    numbered_edits = ", and ".join(f"({number}) {edit}" for number, edit in enumerate(edits, start=1))
+    return f"do {quantifier} of the following: {numbered_edits}"
