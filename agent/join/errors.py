@@ -12,8 +12,8 @@ class LockHeld(JoinError):
     def __init__(self, holder: str, waited_seconds: float) -> None:
         holder_name = holder or "another process"
         super().__init__(
-            f"{holder_name} is changing Joinery's bootstrap tokens and did not finish within {waited_seconds:.0f} s; "
-            "try again later"
+            f"timed out after {waited_seconds:.0f} s waiting for {holder_name} to finish changing Joinery's bootstrap "
+            "tokens; try again later"
         )
         self.holder = holder
 

@@ -60,9 +60,8 @@ def write_private(path: Path, text: str, owner: FileOwner, mode: int = 0o600) ->
     except OSError as error:
         with suppress(OSError):
             temporary.unlink()
-        raise FileError(
-            f"{path} could not be written: {_describe_error(error)}. Its previous content was kept"
-        ) from error
+        kept = ". Its previous content was kept" if os.path.lexists(path) else ""
+        raise FileError(f"{path} could not be written: {_describe_error(error)}{kept}") from error
 
 
 def _create_file(temporary: Path, text: str, owner: FileOwner, mode: int) -> None:

@@ -123,7 +123,6 @@ class _Profile(msgspec.Struct, rename="camel"):
 
 
 class _Configuration(msgspec.Struct):
-    kind: Literal["KubeSchedulerConfiguration"]
     profiles: list[_Profile] | None = None
 
 
@@ -168,12 +167,16 @@ def required_constraints(configuration: Mapping[str, Any]) -> list[DefaultSpread
     Raises:
         SchedulerConfigError: the configuration is invalid, so kube-scheduler would reject it too.
     """
+    if (kind := configuration.get("kind")) != "KubeSchedulerConfiguration":
+        raise SchedulerConfigError(
+            f"kind is {kind or 'missing'}, but must be KubeSchedulerConfiguration; check kube-scheduler's --config flag"
+        )
     constraints: list[DefaultSpreadConstraint] = []
     try:
         for profile in msgspec.convert(configuration, _Configuration).profiles or ():
             constraints.extend(_profile_constraints(profile))
     except msgspec.ValidationError as error:
-        raise SchedulerConfigError(f"not a KubeSchedulerConfiguration: {error}") from error
+        raise SchedulerConfigError(f"not a valid KubeSchedulerConfiguration: {error}") from error
     return [constraint for constraint in constraints if constraint.when_unsatisfiable == "DoNotSchedule"]
 
 

@@ -211,20 +211,12 @@ def _convert_user_data(template: Description, notes: list[str]) -> ImportedUserD
         imported = import_user_data(str(template.get("UserData") or ""))
     except InvalidUserData as error:
         notes.append(
-            f"{_without_excerpts(str(error))}. The userData is left out: add its labels and taints to the NodePool, "
+            f"{error}. The userData is left out: add its labels and taints to the NodePool, "
             "and put any setup commands other than the join into spec.userData of the EC2NodeClass"
         )
         return ImportedUserData("", KubeletOptions())
     notes += imported.notes
     return imported
-
-
-def _without_excerpts(error_message: str) -> str:
-    """Return an error message without the excerpts that the YAML parser quotes, which may contain secrets.
-
-    For example, ``in "<unicode string>", line 3, column 1: password: x ^`` becomes ``in line 3``.
-    """
-    return re.sub(r'in "<unicode string>", (line \d+), column \d+: .*? \^', r"in \1", error_message)
 
 
 def _image_fields(

@@ -65,7 +65,7 @@ def test_an_unknown_context_is_never_replaced_by_the_current_one(config, tmp_pat
     done = CliRunner().invoke(root, [*command.split(), "--context", context], env=environment)
 
     assert done.exit_code == 1
-    assert f'no context "{context}"; it has live, staging' in done.output
+    assert f'context "{context}" was not found; the contexts that it defines are: "live", "staging"' in done.output
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_both_options_may_come_before_the_command(config, tmp_path, line):
     (tmp_path / "agent.yaml").write_text("clusterName: team\nregion: eu-west-1\nlistenAddress: none\n")
     environment = {"JOINERY_SETTINGS": str(tmp_path / "agent.yaml")}
     done = CliRunner().invoke(root, [word.format(config) for word in line.split()], env=environment)
-    assert 'no context "life"; it has live, staging' in done.output
+    assert 'context "life" was not found; the contexts that it defines are: "live", "staging"' in done.output
 
 
 def advised(text, *options, **environment):

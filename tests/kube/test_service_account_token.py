@@ -154,7 +154,9 @@ def test_missing_token_with_an_unavailable_server_fails_with_a_clear_message(
 ) -> None:
     server.close()
 
-    with pytest.raises(IdentityError, match="missing, and a new one could not be created: "):
+    with pytest.raises(
+        IdentityError, match="missing, and a new ServiceAccount token for the daemon could not be created: "
+    ):
         ensure_credential(admin, target, NOW)
 
 
@@ -189,7 +191,9 @@ def test_without_an_administrators_kubeconfig_a_good_token_suffices(admin: Path,
 def test_an_administrators_kubeconfig_that_is_broken_is_named(admin: Path, target: CredentialFiles, text: str) -> None:
     admin.write_text(text)
 
-    with pytest.raises(IdentityError, match=r"admin\.conf does not name an API server"):
+    with pytest.raises(
+        IdentityError, match=r"cannot read the API server's address and CA from kubeconfig .*admin\.conf"
+    ):
         ensure_credential(admin, target, NOW)
 
 

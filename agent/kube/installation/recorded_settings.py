@@ -74,7 +74,11 @@ def read_settings(api: KubeApi) -> RecordedSettings | None:
     try:
         values = msgspec.json.decode(text, type=dict[str, Any])
     except msgspec.MsgspecError as error:
-        raise SettingsError([f"{source}: {error}; to write it again: `joinery install USER@HOST`"]) from error
+        problem = (
+            f"Joinery cannot read the copy of its settings in {source}, because it is not a valid JSON object; to "
+            "write it again, with the SSH login of the daemon's host as USER@HOST: `joinery install USER@HOST`"
+        )
+        raise SettingsError([problem]) from error
 
     # Ignore unknown settings, which a newer release may have written. Never take a path or an address from the cluster.
     accepted_names = {field.alias or name for name, field in Settings.model_fields.items()} - HOST_LOCAL_SETTINGS

@@ -61,13 +61,22 @@ def read_endpoint(kubeconfig: Path) -> Endpoint | None:
         EndpointError: The file cannot be read, or names no API server.
     """
     try:
-        content = msgspec.convert(read_yaml(kubeconfig), type=Kubeconfig)
-        return _current_endpoint(content, kubeconfig.parent)
+        return _current_endpoint(_read_kubeconfig(kubeconfig), kubeconfig.parent)
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:
         cause = " ".join(str(error).split())
-        raise EndpointError(f"{kubeconfig} does not name an API server: {cause}") from error
+        raise EndpointError(
+            f"cannot read the API server's address and CA from kubeconfig {kubeconfig}: {cause}"
+        ) from error
+
+
+def _read_kubeconfig(file: Path) -> Kubeconfig:
+    """Parse a kubeconfig. Raises ``ValueError`` or ``OSError``."""
+    content = read_yaml(file)
+    if not isinstance(content, dict):
+        raise ValueError('the file must be a YAML mapping with keys such as "clusters" and "contexts"')  # noqa: TRY004 - bad input
+    return msgspec.convert(content, type=Kubeconfig)
 
 
 def _current_endpoint(kubeconfig: Kubeconfig, directory: Path) -> Endpoint:

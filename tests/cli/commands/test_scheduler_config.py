@@ -54,7 +54,7 @@ def test_a_scheduler_that_no_longer_has_a_configuration_has_no_constraints(tmp_p
     [
         (BY_ZONE | {"maxSkew": 0}, "--config=/config/own.yaml", "own.yaml: defaultConstraints: maxSkew: must be"),
         (BY_ZONE, "--config=/config/missing.yaml", "missing.yaml: cannot be read: no such file"),
-        (BY_ZONE, "--config=/config/pod.yaml", "pod.yaml: not a KubeSchedulerConfiguration"),
+        (BY_ZONE, "--config=/config/pod.yaml", "pod.yaml: kind is Pod, but must be KubeSchedulerConfiguration"),
         (BY_ZONE, "--config=/elsewhere/own.yaml", "is not on a hostPath volume"),
     ],
 )

@@ -69,18 +69,22 @@ REFUSED = {
     "no token, client certificate or exec credential plugin": config(f"token: {TOKEN}").replace(
         "  user:\n", "  usr:\n"
     ),
-    'no user "b"; it has a': config(f"token: {TOKEN}").replace("user: a", "user: b"),
+    'user "b" was not found; the users that it defines are: "a"': config(f"token: {TOKEN}").replace(
+        "user: a", "user: b"
+    ),
     'several users named "a"': config(f"token: {TOKEN}\n- {{name: a, user: {{token: other}}}}"),
     "impersonates": config(f"token: {TOKEN}\n    as: viewer"),
     '"as"': config(f"token: {TOKEN}\n    as-groups: [viewers]"),
     "does not begin with https://": config(f"token: {TOKEN}", "{server: 'cluster.invalid:6443'}"),
     "client-key cannot be read": config(f"client-certificate-data: AAAA\n    client-key: {TOKEN}"),
     "certificates or keys is damaged": config("client-certificate-data: AAAA\n    client-key-data: AAAA"),
-    "sh failed with exit code 3": plugin(f"{answer(token=TOKEN)}; exit 3"),
-    "cannot be started: no such file.*; Get it": plugin("", command="no-such-login", installHint="Get\nit"),
+    '"sh" failed with exit code 3': plugin(f"{answer(token=TOKEN)}; exit 3"),
+    "cannot be started: no such file.*installHint says: Get it": plugin(
+        "", command="no-such-login", installHint="Get\nit"
+    ),
     "did not print an ExecCredential": plugin(f"echo A new release; {answer(token=TOKEN)}"),
-    "neither a token nor a certificate": plugin(answer(clientKeyData=TOKEN)),
-    "instead of v2": plugin(answer(token=TOKEN), apiVersion="v2"),
+    "neither a token nor a client certificate": plugin(answer(clientKeyData=TOKEN)),
+    "exec.apiVersion is v2": plugin(answer(token=TOKEN), apiVersion="v2"),
     "auth-provider azure returned no token": config(
         f"auth-provider: {{name: azure, config: {{access-token: {TOKEN}}}}}"
     ),

@@ -28,10 +28,10 @@ def settings(text: str) -> dict[str, object]:
 @pytest.mark.parametrize(
     ("text", "sentence"),
     [
-        ("version = 2\n", "reads only the table settings, not version"),
-        ('[plugins."io.containerd.grpc.v1.cri"]\nsandbox_image = "a"\n', "reads only the table settings, not plugins"),
-        ("[setting.kubernetes]\nmax-pods = 5\n", "not setting (did you mean [settings]?)"),
-        ("[kubernetes]\nmax-pods = 5\n", "not kubernetes (did you mean [settings.kubernetes]?)"),
+        ("version = 2\n", 'not the top-level key "version"'),
+        ('[plugins."io.containerd.grpc.v1.cri"]\nsandbox_image = "a"\n', 'not the top-level key "plugins"'),
+        ("[setting.kubernetes]\nmax-pods = 5\n", 'not the top-level key "setting" (did you mean [settings]?)'),
+        ("[kubernetes]\nmax-pods = 5\n", 'not the top-level key "kubernetes" (did you mean [settings.kubernetes]?)'),
         (
             "[settings.kubernets]\nmax-pods = 5\n",
             "settings.kubernets is not a setting (did you mean settings.kubernetes?)",
