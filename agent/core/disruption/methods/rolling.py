@@ -1,7 +1,8 @@
 """The algorithm of the methods that replace nodes a few at a time, within the pool's disruption budgets, such as drift.
 
 The *affected* nodes are those that the method's reason applies to. A gang is a group of pods that can only start
-together (a PodGroup). Its affected nodes are disrupted together or not at all, so that it restarts only once.
+together (a PodGroup). Its affected nodes are disrupted together or not at all, so that it restarts only once. They form
+a *group*, which also has the affected nodes of any gang that shares one of them.
 """
 
 from collections.abc import Mapping, Sequence
@@ -46,10 +47,9 @@ class RollingMethod(DisruptionMethod):
         groups = group_by_shared_gangs(affected)  # leaves out the nodes without a gang
         blockers = _with_gang_blockers(plan, groups, self._blockers_by_claim(plan.cluster, affected))
 
-        # An unblocked gang with only one affected node is left to `_disrupt_single_nodes`.
+        # A group of one node is left to `_disrupt_single_nodes`.
         unblocked_groups = [g for g in groups if len(g) > 1 and not any(c.claim.name in blockers for c in g)]
-        # On any affected node, a gang would have to restart again. So it avoids them all, not just `excluded_targets`.
-        blockers |= self._disrupt_groups(plan, unblocked_groups, messages, {c.node.name for c in affected})
+        blockers |= self._disrupt_groups(plan, unblocked_groups, messages, affected)
         for candidate in affected:
             if blocker := blockers.get(candidate.claim.name):
                 plan.findings.record_blocker(candidate.node.name, blocker, self.reason)
@@ -62,9 +62,11 @@ class RollingMethod(DisruptionMethod):
         plan: DisruptionPlanBuilder,
         groups: Sequence[Sequence[Candidate]],
         messages: Mapping[ClaimName, str],
-        excluded_targets: set[NodeName],
+        affected: Sequence[Candidate],
     ) -> dict[ClaimName, DisruptionBlocker]:
         """Disrupt each group that can be replaced within the budgets. Return a blocker for each node of the others."""
+        # A gang that moved to any affected node would have to restart again.
+        affected_names = {c.node.name for c in affected}
         blockers: dict[ClaimName, DisruptionBlocker] = {}
         failed_simulations = 0
         for group in groups:
@@ -72,7 +74,7 @@ class RollingMethod(DisruptionMethod):
             if limit_blocker := self._limit_blocker(plan, group, failed_simulations):
                 blockers |= dict.fromkeys(claim_names, limit_blocker)
                 continue
-            simulation = plan.simulate(group, self.reason, excluded_targets=excluded_targets)
+            simulation = plan.simulate(group, self.reason, excluded_targets=affected_names)
             if simulation.stuck:
                 failed_simulations += 1
                 blockers |= dict.fromkeys(claim_names, as_group_blocker(group, simulation.first_blocker()))
@@ -116,12 +118,11 @@ class RollingMethod(DisruptionMethod):
 
         Those nodes are disrupted next, so a pod that moved there would be evicted twice.
         """
-        all_within_budgets = len(plan.budgets.select_within_budgets(unblocked, self.reason)) == len(unblocked)
-        if not all_within_budgets:
+        exceeds_budgets = len(plan.budgets.select_within_budgets(unblocked, self.reason)) != len(unblocked)
+        if exceeds_budgets:
             next_in_line = {c.node.name for c in unblocked}  # the nodes that get chosen take no pods anyway
             selection = select_voluntary(plan, self.reason, unblocked, next_in_line | excluded_targets)
-            is_stuck_without_them = bool(selection.blockers) and not selection.chosen
-            if not is_stuck_without_them:
+            if selection.chosen or not selection.blockers:  # else they are needed as targets after all
                 return selection
         return select_voluntary(plan, self.reason, unblocked, excluded_targets)
 
