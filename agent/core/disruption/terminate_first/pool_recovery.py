@@ -1,4 +1,9 @@
-"""Says whether a NodePool has recovered from its last replacement, so that another node may be terminated first."""
+"""Says whether a NodePool has recovered from its last replacement, so that another node may be terminated first.
+
+If a limit leaves no room for a replacement, the old node is *terminated first*, and the pool is one node short until
+the new one is ready. To keep it at one, the next node waits while ``is_pool_changing``. Unless it is being repaired,
+it also waits while ``is_pool_short_or_miscounted``.
+"""
 
 from datetime import timedelta
 from typing import Final
@@ -19,11 +24,10 @@ def is_pool_changing(plan: DisruptionPlanBuilder, candidate: Candidate) -> bool:
     """Return whether a node of the candidate's pool is starting or terminating, or the plan launches one."""
     claims = _claims_to_wait_for(plan.cluster, candidate)
     busy = plan.cluster.snapshot.busy
-    return (
-        any(claim.is_being_removed or claim.name in busy or claim.name in plan.disrupted for claim in claims)
-        or any(launch.draft.pool == candidate.pool.name for launch in plan.scheduled.launches)
-        or not all(claim.is_true("Initialized") for claim in claims)
-    )
+    is_removing = any(claim.is_being_removed or claim.name in plan.disrupted for claim in claims)
+    is_starting_or_busy = any(not claim.is_true("Initialized") or claim.name in busy for claim in claims)
+    is_launching = any(launch.draft.pool == candidate.pool.name for launch in plan.scheduled.launches)
+    return is_removing or is_starting_or_busy or is_launching
 
 
 def is_pool_short_or_miscounted(plan: DisruptionPlanBuilder, candidate: Candidate) -> bool:
@@ -47,11 +51,8 @@ def _is_short_of_nodes(plan: DisruptionPlanBuilder, pool: NodePool, node_count: 
     """Return whether the pool has fewer nodes than its replicas, or pods wait because its reservations are full."""
     if node_count < (pool.replicas or 0):
         return True
-    for failure in plan.scheduled.failures:
-        reason = dict(failure.reasons).get(pool.name)
-        if reason is not None and reason.code == "ReservationsFull":
-            return True
-    return False
+    reasons = (dict(failure.reasons).get(pool.name) for failure in plan.scheduled.failures)
+    return any(reason is not None and reason.code == "ReservationsFull" for reason in reasons)
 
 
 def _may_have_unreported_slot(cluster: ClusterState, pool_name: PoolName) -> bool:
