@@ -1,6 +1,8 @@
 """Keeps an EC2NodeClass's condition Baked up to date. It tells the user which images nodes start from, and why.
 
-Each architecture has a *status* from ``next_step``. The *base image* is the class's own AMI, before baking.
+*Baking* makes an AMI from the class's own one, the *base image*. Nodes start from it once it is *proven* by a test
+node. Each architecture has a *status*, which says how far that has got, and a sentence in the condition's message,
+such as "amd64 nodes start from ami-0123: it is up to date".
 """
 
 from typing import Final
@@ -28,7 +30,7 @@ def plan_condition_write(
         desired = replace(desired, observed_generation=node_class.meta.generation)
     stored = class_state.condition
     if stored is not None:
-        stored = replace(stored, last_transition=None)
+        stored = replace(stored, last_transition=None)  # ``desired`` has no such time to compare with
     if desired != stored and node_class.meta.deleted_at is None:
         reason = Reason(desired.reason, desired.message) if desired is not None else BAKING_OFF
         cycle.actions.append(actions.WriteBakedCondition(reason, node_class.name, desired))
@@ -42,26 +44,24 @@ def baked_condition(
     It is True if the nodes of every architecture start from a baked image. Whether True or False, its reason is that of
     the first of the ``statuses`` that is not up to date. Both dicts have the same architectures as keys.
     """
-    if class_state.not_baked_reason == BAKING_OFF:
+    not_baked_reason = class_state.not_baked_reason
+    if not_baked_reason == BAKING_OFF:
         return None
-    if class_state.not_baked_reason is not None:
-        return Condition(
-            BAKED_CONDITION, "False", class_state.not_baked_reason.code, class_state.not_baked_reason.message
-        )
+    if not_baked_reason is not None:
+        return Condition(BAKED_CONDITION, "False", not_baked_reason.code, not_baked_reason.message)
     if not statuses:
         return Condition(BAKED_CONDITION, "False", "NoNodePool", "no NodePool can launch nodes of this EC2NodeClass")
 
-    messages = []
-    are_all_baked = True
-    for architecture, status in statuses.items():
-        proven = bakes[architecture].proven_image
-        image_id = proven.id if proven is not None else ""
-        if not image_id:
-            are_all_baked = False
-        image_text = f"{architecture} nodes start from {image_id or 'the base image'}"
-        if status.code in IN_PROGRESS_REASONS:
-            messages.append(f"{status}; meanwhile {image_text}")
-        else:
-            messages.append(f"{image_text}: {status}")
+    image_ids = {architecture: _proven_image_id(bakes[architecture]) for architecture in statuses}
+    messages = [_describe(architecture, image_ids[architecture], status) for architecture, status in statuses.items()]
     code = next((status.code for status in statuses.values() if status.code != UP_TO_DATE), UP_TO_DATE)
-    return Condition(BAKED_CONDITION, "True" if are_all_baked else "False", code, ". ".join(messages))
+    return Condition(BAKED_CONDITION, "True" if all(image_ids.values()) else "False", code, ". ".join(messages))
+
+
+def _proven_image_id(bake: BakeProgress) -> str | None:
+    return bake.proven_image.id if bake.proven_image is not None else None
+
+
+def _describe(architecture: str, image_id: str | None, status: Reason) -> str:
+    image_text = f"{architecture} nodes start from {image_id or 'the base image'}"
+    return f"{status}; meanwhile {image_text}" if status.code in IN_PROGRESS_REASONS else f"{image_text}: {status}"
