@@ -37,9 +37,9 @@ class CandidateDomain(msgspec.Struct):
     offerings: DomainOfferings | None = None
     """None if the group can get no new node here."""
     assignment: Assignment | None = None
-    """The group's pods that are assigned to new nodes here so far."""
+    """The group's pods that are assigned to new nodes here so far. ``get_or_add_assignment`` sets it."""
     affinity_capacity: int = 0
-    """How many of the pods that must be together could go here. It is 0 for groups without such an affinity."""
+    """How many of the pods that must be together could go here. ``self_affinity`` sets it, and else it is 0."""
 
     def drop_full_nodes(self, group: PodGroup, host_rule: HostRule) -> None:
         """Pop ``nodes`` until the last can take a pod of the group, or none is left."""
@@ -82,19 +82,19 @@ class GroupTurn(msgspec.Struct):
         return len(self.placer.waiting[self.group_index])
 
     def allows_new_node(self) -> bool:
-        """Return whether the group's host rule allows one of its pods on a new node.
+        """Return whether the group's host rule allows one of its pods on a new node."""
+        selectors = self.host_rule.affinity_selectors
+        if selectors and not self._selectors_met_on_new_nodes().issuperset(selectors):
+            return False
+        # An empty node could never meet the affinity, so it is checked only against the rest of the rule.
+        return bool(EMPTY_HOST.count_fitting(without_affinity(self.host_rule, selectors), 1))
 
-        A pod that must share a node with other pods is allowed only if such pods are among the ``assignments``.
-        """
-        host_rule = self.host_rule
-        if host_rule.affinity_selectors:
-            met_selectors = set(self.topology_rules.waived_selectors())
-            for assignment in self.assignments:
-                met_selectors.update(assignment.host_rule.matching_selectors)
-            if not met_selectors.issuperset(host_rule.affinity_selectors):
-                return False
-        # The affinity is checked above, and an empty node could never meet it. Only the rest of the rule is left.
-        return bool(EMPTY_HOST.count_fitting(without_affinity(host_rule, host_rule.affinity_selectors), 1))
+    def _selectors_met_on_new_nodes(self) -> set[int]:
+        """Return the selectors that are waived, or that match a pod which is to get a new node."""
+        met_selectors = set(self.topology_rules.waived_selectors())
+        for assignment in self.assignments:
+            met_selectors.update(assignment.host_rule.matching_selectors)
+        return met_selectors
 
     def get_or_add_assignment(self, domain: CandidateDomain) -> Assignment:
         """Return the group's assignment for the domain. On first use, create it and append it to ``assignments``."""
@@ -151,14 +151,15 @@ def candidate_domains(turn: GroupTurn) -> list[CandidateDomain]:
 def _first_nodes_with_capacity(turn: GroupTurn, nodes: NodeList) -> list[ExistingNode]:
     """Return the nodes that have the resources for a pod of the group.
 
-    For speed, the list ends when it has as many usable nodes as the group has waiting pods.
+    A domain's nodes are filled in this order, so the list can end when it has a usable node for each waiting pod.
+    Nodes that the host rule excludes do not count as usable. ``drop_full_nodes`` skips them later.
     """
     group = turn.group
     host_rule = turn.host_rule
     nodes_with_capacity = nodes.nodes_with_capacity(group.requests)
     nodes_needed = turn.waiting_count
     if host_rule is NO_HOST_RULE:
-        return list(islice(nodes_with_capacity, nodes_needed))
+        return list(islice(nodes_with_capacity, nodes_needed))  # a fast path: every node is usable
     has_pod_affinity = host_rule.affinity_selectors or group.levels[turn.level].affinity  # by node, or by any key
     if has_pod_affinity:
         return list(nodes_with_capacity)  # pods that must be together compare all nodes
