@@ -47,44 +47,37 @@ def needed_tests(cluster: ClusterState) -> NeededTests:
 
 def _choose_reference_nodes(cluster: ClusterState, claims: Iterable[NodeClaim]) -> dict[names.ClaimName, Node]:
     """Return, for each NodeClaim, the node that it replaces, or else one of its pool, or else any worker."""
-    candidates = _reference_candidates(cluster)
-    candidate_index_by_pod: dict[names.PodKey, int] = {}
-    best_by_pool: dict[str, Node] = {}
-    for index, node in enumerate(candidates):
-        for pod in cluster.pods_by_node.get(node.name, ()):
-            candidate_index_by_pod[pod.key] = index
-        node_claim = cluster.claim_of(node.name)
-        if node_claim is not None and node_claim.pool is not None:
-            best_by_pool.setdefault(node_claim.pool, node)
-    if candidates:
-        fallback: Node | None = candidates[0]
-    else:
-        # No worker is up. A worker that is being probed stays the reference node, because it may be back in a moment.
-        fallback = next((node for node in cluster.once(_workers) if has_test_label(node)), None)
+    workers = cluster.once(_workers)
+    candidates = [node for node in workers if is_network_up(cluster, node) and free_capacity_of(cluster, node).pods > 0]
+    candidates.sort(key=lambda node: _preference(cluster, node))
+    # If no worker is up, one that is being probed stays the reference node, because it may be back in a moment.
+    any_worker = candidates[0] if candidates else next(filter(has_test_label, workers), None)
 
+    node_name_by_pod = {pod.key: node.name for node in candidates for pod in cluster.pods_by_node.get(node.name, ())}
+    best_by_pool = _first_node_by_pool(cluster, candidates)
     reference_nodes: dict[names.ClaimName, Node] = {}
     for claim in claims:
         # If pods that the NodeClaim was launched for still run on a candidate, the new node replaces that one.
-        replaced_indexes = [
-            candidate_index_by_pod[key] for key in pods_launched_for(claim) if key in candidate_index_by_pod
-        ]
-        if replaced_indexes:
-            reference_nodes[claim.name] = candidates[min(replaced_indexes)]
-        elif (reference := best_by_pool.get(claim.pool or "", fallback)) is not None:
+        replaced_names = {node_name_by_pod[key] for key in pods_launched_for(claim) if key in node_name_by_pod}
+        if replaced_names:
+            reference_nodes[claim.name] = next(node for node in candidates if node.name in replaced_names)
+        elif (reference := best_by_pool.get(claim.pool or "", any_worker)) is not None:
             reference_nodes[claim.name] = reference
     return reference_nodes
 
 
-def _reference_candidates(cluster: ClusterState) -> list[Node]:
-    """Return the workers whose network is up and that can take one more pod, best first."""
+def _preference(cluster: ClusterState, node: Node) -> tuple[bool, bool, bool, str]:
+    """Return a sort key. A node that already runs the probe comes first, so that it stays and serves many nodes."""
+    return not has_test_label(node), not has_passed(cluster, node), node.is_disrupted, node.name
 
-    def preference(node: Node) -> tuple[bool, bool, bool, str]:
-        # A node that already runs the probe comes first, so that a reference node stays the same and serves many nodes.
-        return not has_test_label(node), not has_passed(cluster, node), node.is_disrupted, node.name
 
-    workers = cluster.once(_workers)
-    candidates = [node for node in workers if is_network_up(cluster, node) and free_capacity_of(cluster, node).pods > 0]
-    return sorted(candidates, key=preference)
+def _first_node_by_pool(cluster: ClusterState, nodes: Iterable[Node]) -> dict[str, Node]:
+    node_by_pool: dict[str, Node] = {}
+    for node in nodes:
+        claim = cluster.claim_of(node.name)
+        if claim is not None and claim.pool is not None:
+            node_by_pool.setdefault(claim.pool, node)
+    return node_by_pool
 
 
 def _workers(cluster: ClusterState) -> list[Node]:
