@@ -1,9 +1,10 @@
 """Makes every change to the pods and nodes of a replay (see ``replay``), and schedules the events that follow from it.
 
+The *record* is the history of the real pods, in ``lifetimes``. A *search* is a decision that includes consolidation.
 Pods are passed along with their key, because ``Pod.key`` builds a new string on each call.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -78,23 +79,53 @@ class ClusterChanges:
         node = self._unbind(key)
         for pending_key, pending_pod in list(self._cluster.pending_pods.items()):
             self._try_to_bind(pending_key, pending_pod)
-        self._schedule_node_checks(node)
+        self._schedule_consolidation(node)
 
     def evict_replica(self, pod: Pod, backoffs: Backoffs) -> None:
         """Make a running pod pending, and store the back-offs with which the daemon would remember that."""
         self._cluster.backoffs |= backoffs
-        self._schedule_node_checks(self._unbind(pod.key))
+        self._schedule_consolidation(self._unbind(pod.key))
         self._make_pending(pod.key, pod)
         self.totals.eviction_count += 1
 
     def apply_plan(self, plan: Plan, disrupted_nodes: Iterable[NodeName], start_times: StartTimes) -> None:
-        """Launch the plan's nodes, place its pods, and replace the disrupted nodes."""
+        """Launch the plan's nodes, place its pods, and drain the disrupted nodes once all new ones have joined."""
         node_by_launch = {
             launch.id: self._launch(launch, start_times.for_pool(launch.draft.pool)) for launch in plan.launches
         }
         self._place_pods(plan.placements, node_by_launch)
-        self._replace_nodes(disrupted_nodes, list(node_by_launch.values()))
+        for node in node_by_launch.values():
+            if node.reserved != ZERO:
+                # Simultaneous events keep their order, so this comes before the drain, whose pods need that capacity.
+                self._events.schedule(node.joined_at, EventKind.RELEASE_RESERVATION, node.name)
+            self._schedule_consolidation(node)
+
+        all_joined_at = max((node.joined_at for node in node_by_launch.values()), default=self._events.now)
+        for name in disrupted_nodes:
+            self._disrupt(name, drain_at=all_joined_at)
         self.totals.record_price(self._events.now, self._cluster.price)
+
+    def release_reservation(self, name: NodeName) -> None:
+        """Free what a new node has reserved for the pods of the nodes that it replaces, if it accepts pods."""
+        if name in self._cluster.nodes:
+            self._cluster.nodes[name].release_reservation()
+
+    def drain(self, name: NodeName) -> None:
+        """Delete a disrupted node. Its pods move to other nodes or become pending; those without a controller end."""
+        node = self._cluster.nodes_awaiting_drain.pop(name)
+        for key, pod in node.pods.items():
+            self.totals.eviction_count += 1
+            del self._node_by_pod[key]  # the node is discarded, so its own ``pods`` need no update
+            if pod.owner_kind:
+                meta = replace(pod.meta, created_at=self._events.now)
+                owner_uid = simulated_owner_uid(pod, has_moved=True)
+                self._try_to_bind(key, replace(pod, meta=meta, owner_uid=owner_uid))
+        self.totals.record_price(self._events.now, self._cluster.price)
+        # This also helps pods that were pending because of a limit, which the node no longer counts against.
+        if self._cluster.pending_pods:
+            self._timing.decide_now()
+        if node.pool is not None and node.pool.consolidation_policy in UNDERUTILIZATION_POLICIES:
+            self._timing.request_search(self._events.now)
 
     def _place_pods(self, placements: Iterable[Placement], node_by_launch: Mapping[int, ReplayedNode]) -> None:
         """Start the pending pods on their targets, and reserve capacity on new nodes for the pods that still run."""
@@ -137,7 +168,7 @@ class ClusterChanges:
             self._schedule_end(key, pod, starts_at)
         node.add_pod(key, pod, starts_at)
         self._node_by_pod[key] = node
-        self._schedule_node_checks(node)
+        self._schedule_consolidation(node)
 
     def _schedule_end(self, key: PodKey, pod: Pod, starts_at: datetime) -> None:
         """Schedule the end of a pod that starts for the first time, if it both ran and ended in the record."""
@@ -170,45 +201,16 @@ class ClusterChanges:
         new_node.is_for_headroom = bool(launch.pods) and self._lifetimes.keys().isdisjoint(launch.pods)
         return new_node
 
-    def _replace_nodes(self, old_names: Iterable[NodeName], new_nodes: Sequence[ReplayedNode]) -> None:
-        """Stop scheduling pods to the old nodes, and drain them once all new ones have joined. Either may be empty."""
-        for node in new_nodes:
-            if node.reserved != ZERO:
-                # Scheduled before the drain, which may be due at the same time and whose pods need that capacity.
-                self._events.schedule(node.joined_at, EventKind.RELEASE_RESERVATION, node.name)
-            self._schedule_node_checks(node)
-        drain_at = max((node.joined_at for node in new_nodes), default=self._events.now)
-        for name in old_names:
-            self._cluster.nodes_awaiting_drain[name] = self._cluster.nodes.pop(name)
-            if drain_at > self._events.now:
-                self._events.schedule(drain_at, EventKind.DRAIN_NODE, name)
-            else:
-                self.drain(name)
+    def _disrupt(self, name: NodeName, drain_at: datetime) -> None:
+        """Stop scheduling pods to the node now, and drain it at ``drain_at``."""
+        self._cluster.nodes_awaiting_drain[name] = self._cluster.nodes.pop(name)
+        if drain_at > self._events.now:
+            self._events.schedule(drain_at, EventKind.DRAIN_NODE, name)
+        else:
+            self.drain(name)
 
-    def release_reservation(self, name: NodeName) -> None:
-        """Free what a new node has reserved for the pods of the nodes that it replaces, if it accepts pods."""
-        if name in self._cluster.nodes:
-            self._cluster.nodes[name].release_reservation()
-
-    def drain(self, name: NodeName) -> None:
-        """Delete a removed node. Its pods move to other nodes or become pending; those without a controller end."""
-        node = self._cluster.nodes_awaiting_drain.pop(name)
-        for key, pod in node.pods.items():
-            self.totals.eviction_count += 1
-            del self._node_by_pod[key]  # the node is discarded, so its own ``pods`` need no update
-            if pod.owner_kind:
-                meta = replace(pod.meta, created_at=self._events.now)
-                owner_uid = simulated_owner_uid(pod, has_moved=True)
-                self._try_to_bind(key, replace(pod, meta=meta, owner_uid=owner_uid))
-        self.totals.record_price(self._events.now, self._cluster.price)
-        # This also helps pods that were pending because of a limit, which the node no longer counts against.
-        if self._cluster.pending_pods:
-            self._timing.decide_now()
-        if node.pool is not None and node.pool.consolidation_policy in UNDERUTILIZATION_POLICIES:
-            self._timing.request_search(self._events.now)
-
-    def _schedule_node_checks(self, node: ReplayedNode) -> None:
-        """Schedule a check of whether the node can be removed, for when its consolidateAfter runs out."""
+    def _schedule_consolidation(self, node: ReplayedNode) -> None:
+        """For when the node's consolidateAfter runs out, schedule a check if it is empty, or else a search."""
         pool = node.pool
         is_disrupted = node.name not in self._cluster.nodes
         if pool is None or pool.consolidate_after_seconds is None or is_disrupted:
