@@ -81,8 +81,8 @@ def backoffs_for_pending_pods(cluster: ClusterState, evicted: Mapping[Controller
         if not failure or _is_backing_off(cluster, pod):
             continue
         previous = backoffs.find_last(cluster.snapshot, BackoffKind.MOVE, pod.owner_uid)
-        until = backoffs.end_after_failure(cluster.snapshot.now, BackoffKind.MOVE, previous)
-        reason = _backoff_reason(failure, f"{until:%Y-%m-%d}")  # it lasts at least a week, so the date is enough
+        end = backoffs.end_after_failure(cluster.snapshot.now, BackoffKind.MOVE, previous)  # as in ``after_failure``
+        reason = _backoff_reason(failure, f"{end:%Y-%m-%d}")  # it lasts at least a week, so the date is enough
         new_backoffs[pod.owner_uid] = backoffs.after_failure(cluster, BackoffKind.MOVE, previous, reason)
     return backoffs.by_stored_key(BackoffKind.MOVE, new_backoffs)
 
@@ -91,17 +91,20 @@ def _why_replacement_pod_is_pending(
     cluster: ClusterState, pod: Pod, evicted: Mapping[ControllerUid, EvictedRequests]
 ) -> str:
     """Return why a pending replacement pod cannot use its planned capacity, or "" if this is no such pod."""
-    snapshot = cluster.snapshot
     owner_uid = pod.owner_uid
     # This happens if the old pod had been resized in place, and the new one has the template's larger requests.
     if owner_uid in evicted and not pod.own_requests.fits_in(evicted[owner_uid].requests):
         return f"its replacement {pod.key} requested more resources and did not fit"
 
-    was_moved = owner_uid in snapshot.configmap.stored.recent_moves
-    is_replacement = was_moved and replicas_of(cluster, owner_uid).is_replacement(pod)
-    if is_replacement and backoffs.find_active(snapshot, BackoffKind.SCHEDULER_REFUSES, backoffs.pod_subject(pod)):
+    was_moved = owner_uid in cluster.snapshot.configmap.stored.recent_moves
+    if was_moved and replicas_of(cluster, owner_uid).is_replacement(pod) and _is_refused_by_scheduler(cluster, pod):
         return f"its replacement {pod.key} was unschedulable despite free capacity"
     return ""
+
+
+def _is_refused_by_scheduler(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether Joinery has recorded that kube-scheduler does not bind the pod, although a node has capacity."""
+    return backoffs.find_active(cluster.snapshot, BackoffKind.SCHEDULER_REFUSES, backoffs.pod_subject(pod)) is not None
 
 
 # Moves after which the new node stays empty
@@ -113,7 +116,7 @@ def backoffs_for_unused_nodes(cluster: ClusterState) -> Backoffs:
     for unused_claim, pod in _pods_that_missed_their_new_node(cluster):
         previous = backoffs.find_last(cluster.snapshot, BackoffKind.MOVE, pod.owner_uid)
         if backoffs.is_claim_counted(previous, unused_claim) or _is_backing_off(cluster, pod):
-            continue
+            continue  # an unused node counts as one failure, however long it stays empty
         new_backoffs[pod.owner_uid] = _backoff_for_unused_node(cluster, previous, unused_claim, pod)
     return backoffs.by_stored_key(BackoffKind.MOVE, new_backoffs)
 
@@ -128,7 +131,8 @@ def _backoff_for_unused_node(cluster: ClusterState, previous: Backoff | None, cl
         until = backoffs.end_after_failure(snapshot.now, BackoffKind.MOVE, previous)
     failure = f"kube-scheduler did not put its replacement {pod.key} on the node launched for it"
     reason = _backoff_reason(failure, f"{until:%Y-%m-%d %H:%M} UTC")
-    return replace(backoffs.after_failure(cluster, BackoffKind.MOVE, previous, reason, claim=claim.name), until=until)
+    usual_backoff = backoffs.after_failure(cluster, BackoffKind.MOVE, previous, reason, claim=claim.name)
+    return replace(usual_backoff, until=until)
 
 
 def _pods_that_missed_their_new_node(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Pod]]:
@@ -137,27 +141,25 @@ def _pods_that_missed_their_new_node(cluster: ClusterState) -> Iterator[tuple[No
         old_claim = disruption.claim
         if old_claim is None or old_claim.meta.deleted_at is None or not disruption.policy.is_consolidation:
             continue
+        if _has_reschedulable_pod(cluster, old_node.name):
+            continue  # the drain is not over
         for new_claim_name in replacement_names_of(old_claim):
             new_claim = cluster.claims_by_name.get(new_claim_name)
-            if new_claim is None:
-                continue
-            # The drain must be over, and the new node still empty.
-            if _has_reschedulable_pod(cluster, old_node.name) or _has_reschedulable_pod(cluster, new_claim.node_name):
+            if new_claim is None or _has_reschedulable_pod(cluster, new_claim.node_name):
                 continue
             for pod in _replacement_pods_meant_for(cluster, new_claim, old_claim.meta.deleted_at):
                 yield new_claim, pod
 
 
 def _has_reschedulable_pod(cluster: ClusterState, node_name: NodeName | None) -> bool:
-    if not node_name:
-        return False
-    return any(is_reschedulable(pod) for pod in cluster.pods_by_node.get(node_name, ()))
+    pods = cluster.pods_by_node.get(node_name, ()) if node_name else ()
+    return any(is_reschedulable(pod) for pod in pods)
 
 
 def _replacement_pods_meant_for(cluster: ClusterState, claim: NodeClaim, drain_start: datetime) -> Iterator[Pod]:
     """Yield the bound pods that were created since the drain began, and replace pods that the NodeClaim was for."""
-    stems = [name_stem(pod_key) for pod_key in pods_launched_for(claim)]
-    for stem in dict.fromkeys(stems):  # without duplicates
+    distinct_stems = dict.fromkeys(name_stem(pod_key) for pod_key in pods_launched_for(claim))
+    for stem in distinct_stems:
         for pod in cluster.once(_bound_pods_by_name_stem).get(stem, ()):
             if pod.meta.created_at is not None and pod.meta.created_at >= drain_start:
                 yield pod
