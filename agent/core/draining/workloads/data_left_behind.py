@@ -41,30 +41,6 @@ type Writer = str
 _RECORD_KIND: Final = BackoffKind.DATA_LEFT_BEHIND
 
 
-def nodes_with_data_left_behind(stored: StoredState) -> dict[Writer, NodeName]:
-    """Return the records: for each writer that has left its data behind, the node with that data."""
-    keys = (key.partition("/") for key in backoffs.of_kind(stored.backoffs, _RECORD_KIND))
-    return {writer: NodeName(old_node) for old_node, _, writer in keys}
-
-
-def _with_record(cluster: ClusterState, current: Backoffs, writer: Writer, old_node: str) -> Backoffs:
-    """Return the back-offs with a record, under ``node/namespace/name``, unless they have that one already."""
-    key = _RECORD_KIND.key(f"{old_node}/{writer}")
-    record = backoffs.record_event(cluster, _RECORD_KIND, f"{writer} has left its directory on node {old_node}")
-    return current if key in current else current | {key: record}
-
-
-def backoffs_with_data_left_behind(cluster: ClusterState, current: Backoffs) -> Backoffs:
-    """Return the back-offs with a record added for each writer that has left its node since the last cycle."""
-    updated = dict(current)
-    already_recorded = nodes_with_data_left_behind(cluster.snapshot.configmap.stored)
-    for writer, old_node in cluster.snapshot.in_process_state.host_path_nodes.items():
-        # A writer gets only one record. Otherwise its return to its data would count as leaving data behind again.
-        if writer not in already_recorded and _pod_away_from(cluster, writer, old_node) is not None:
-            updated = _with_record(cluster, updated, writer, old_node)
-    return updated
-
-
 def last_nodes_of_writers(cluster: ClusterState) -> dict[Writer, str]:
     """Return the fixed worker on which each writer last ran. This is the next ``InProcessState.host_path_nodes``.
 
@@ -75,6 +51,27 @@ def last_nodes_of_writers(cluster: ClusterState) -> dict[Writer, str]:
         if len(pods) == 1:  # a rollout has two for a moment
             node_by_writer[writer] = pods[0].node_name or ""
     return {writer: node for writer, node in node_by_writer.items() if node in cluster.once(_non_disposable_workers)}
+
+
+def backoffs_with_data_left_behind(cluster: ClusterState, current: Backoffs) -> Backoffs:
+    """Return the back-offs with a record added for each writer that has left its node since the last cycle."""
+    updated = dict(current)
+    already_recorded = nodes_with_data_left_behind(cluster.snapshot.configmap.stored)
+    for writer, old_node in cluster.snapshot.in_process_state.host_path_nodes.items():
+        # A writer gets only one record. Otherwise its return to its data would count as leaving data behind again.
+        if writer not in already_recorded and _pod_away_from(cluster, writer, old_node) is not None:
+            record = backoffs.record_event(cluster, _RECORD_KIND, f"{writer} has left its directory on node {old_node}")
+            updated.setdefault(_RECORD_KIND.key(f"{old_node}/{writer}"), record)
+    return updated
+
+
+def nodes_with_data_left_behind(stored: StoredState) -> dict[Writer, NodeName]:
+    """Return the records: for each writer that has left its data behind, the node with that data."""
+    old_node_by_writer: dict[Writer, NodeName] = {}
+    for key in backoffs.of_kind(stored.backoffs, _RECORD_KIND):
+        old_node, _, writer = key.partition("/")  # such as "worker-1/shop/db-0"
+        old_node_by_writer[writer] = NodeName(old_node)
+    return old_node_by_writer
 
 
 def describe_data_left_behind(cluster: ClusterState, node: Node) -> str:
@@ -119,12 +116,13 @@ def _pod_away_from(cluster: ClusterState, writer: Writer, old_node: str) -> Pod 
     if not pods or any(pod.node_name == old_node for pod in pods):
         return None
     pod = pods[0]
-    if cluster.disposable.marks_pod_or_workload(pod):
-        return None  # the user has annotated the workload to say that its data may be lost
-    # A pod that selects its node by hostname, in every term of its node affinity, is meant to be there.
-    # A pod without rules has one alternative, for any node. One whose rules match no node has none: no warning.
-    is_pinned = all(alternative.get(names.HOSTNAME).only_value for alternative in node_affinity(pod))
-    return None if is_pinned else pod
+    is_accepted = cluster.disposable.marks_pod_or_workload(pod) or _is_pinned_by_hostname(pod)
+    return None if is_accepted else pod
+
+
+def _is_pinned_by_hostname(pod: Pod) -> bool:
+    """Return whether the nodeSelector or every node affinity term names one host, or they match no node at all."""
+    return all(requirements.get(names.HOSTNAME).only_value for requirements in node_affinity(pod))
 
 
 def _pods_by_writer(cluster: ClusterState) -> dict[Writer, list[Pod]]:
