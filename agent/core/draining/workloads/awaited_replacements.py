@@ -71,15 +71,17 @@ def find_unready_replacement(cluster: ClusterState) -> Pod | None:
 
 
 def nodes_with_unplanned_replacement(cluster: ClusterState) -> set[str]:
-    """Return the nodes from which a single replica was evicted whose unplanned replacement is still awaited."""
-    old_nodes = (_old_node_of(cluster, owner_uid) for owner_uid, _ in _owners_with_unplanned_replacement(cluster))
-    return set(filter(None, old_nodes))
+    """Return the old node of each single replica whose unplanned replacement is still awaited."""
+    old_nodes = {_old_node_of(cluster, owner_uid) for owner_uid in _unplanned_wait_ends(cluster)}
+    return {node_name for node_name in old_nodes if node_name is not None}
 
 
 def unplanned_replacement_recheck_at(cluster: ClusterState) -> datetime | None:
-    """Return None if no unplanned replacement is awaited. Else return when one of the waits ends; others may go on."""
-    waits = _owners_with_unplanned_replacement(cluster)
-    one_end_per_node = {_old_node_of(cluster, owner_uid): wait_until for owner_uid, wait_until in waits}
+    """Return when one of the waits for unplanned replacements ends, or None if there is none.
+
+    It need not be the earliest. The drain that asks is blocked until all have ended, and asks again at that time.
+    """
+    one_end_per_node = {_old_node_of(cluster, uid): end for uid, end in _unplanned_wait_ends(cluster).items()}
     return min(one_end_per_node.values(), default=None)
 
 
@@ -94,22 +96,18 @@ def consolidation_paused_until(cluster: ClusterState) -> datetime | None:
 
     That pod may need any of the capacity that consolidation would remove.
     """
-    wait_ends = [
-        wait_until
-        for owner_uid, wait_until in _owners_with_unplanned_replacement(cluster)
-        if replicas_of(cluster, owner_uid).is_between_pods
-    ]
-    return max(wait_ends, default=None)
+    wait_ends = _unplanned_wait_ends(cluster)
+    return max((end for uid, end in wait_ends.items() if replicas_of(cluster, uid).is_between_pods), default=None)
 
 
-def _owners_with_unplanned_replacement(cluster: ClusterState) -> Iterator[tuple[str, datetime]]:
-    """Yield the UID of each controller whose unplanned replacement is still awaited, and when that wait ends."""
+def _unplanned_wait_ends(cluster: ClusterState) -> dict[str, datetime]:
+    """Return when each current wait for an unplanned replacement ends, by the controller's UID."""
+    wait_ends: dict[str, datetime] = {}
     for owner_uid, move in cluster.snapshot.configmap.stored.recent_moves.items():
         replicas = replicas_of(cluster, owner_uid)
         if replicas.has_unplanned_replacement:
-            wait_until = _wait_end(cluster, replicas, move)
-            if cluster.snapshot.now < wait_until:
-                yield owner_uid, wait_until
+            wait_ends[owner_uid] = _wait_end(cluster, replicas, move)
+    return {owner_uid: end for owner_uid, end in wait_ends.items() if cluster.snapshot.now < end}
 
 
 def _wait_end(cluster: ClusterState, replicas: WorkloadReplicas, move: MovePeriod) -> datetime:
@@ -118,6 +116,6 @@ def _wait_end(cluster: ClusterState, replicas: WorkloadReplicas, move: MovePerio
         # The drain may be stuck before its last eviction. So also give up one timeout after the pods last changed.
         return min(move.end, last_change(replicas, move.start) + wait_timeout(cluster))
     if replicas.desired_count is None:
-        # An operator's workload without pods may have been deleted. It gets three of the six minutes to show a pod.
+        # An operator's workload without pods may have been deleted. So give up before ``move.end``.
         return operator_timeout_at(move.end)
-    return move.end  # the controller is known to want a pod, so it gets all six
+    return move.end  # the controller is known to want a pod
