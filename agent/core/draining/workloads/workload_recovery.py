@@ -5,6 +5,10 @@ Joinery should not evict more pods of a workload while the replacement of an evi
 A *controller* is a pod's direct owner (``Pod.owner_uid``), such as a ReplicaSet. A *workload* is the same, except that
 all ReplicaSets of a Deployment form one workload. Evicting a controller's pods is called a *move*; see ``moves``.
 
+A move's ``ready_to_restore`` is how many Ready pods its controller must have again. The move is *in progress* from when
+that number is recorded, until it has ended and those pods are Ready. The number is 0 afterward. Without a record, it is
+all the pods that the controller wants.
+
 After the only pod of a StatefulSet is evicted, the properties of ``WorkloadReplicas`` are true in these stages::
 
                                     old pod                     new pod
@@ -59,12 +63,7 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
     desired_count: int | None = None
     """Its desired number of pods, including the surge of a rollout. None if unknown, as for an operator's pods."""
     moves: dict[str, Move] = {}
-    """The last move of each controller that has had one recently, by controller UID.
-
-    The properties that count pods use all moves, because each says what it needs in ``ready_to_restore``: a completed
-    move 0, and one whose Ready pods were never recorded all that its controller wants. Neither is in progress, so
-    neither can cause ``is_down_since_move`` or ``has_unplanned_replacement``.
-    """
+    """The last move of each controller that has had one recently, by controller UID. It need not be in progress."""
     demand: Demand = Demand.UNKNOWN
 
     # Counting pods
@@ -93,7 +92,10 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
 
     @property
     def missing_count(self) -> int:
-        """How many pods it should have that have not been created, whether or not a move is the cause."""
+        """How many pods it should have that have not been created, whether or not a move is the cause.
+
+        If it wants 5 pods and has 2, and a move has to restore 3, then 3 are missing. 1 is an uncreated replacement.
+        """
         return max(self.uncreated_replacements, (self.desired_count or 0) - self.active_count)
 
     @cached_property
@@ -182,15 +184,7 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def why_no_pod_to_spare(self) -> str:
-        """Why no further pod of the workload should be evicted now, or "" if one may be.
-
-        The first rule that applies decides:
-
-        1. The replacement of an evicted pod is not Ready.
-        2. Pods have not been created, whether or not a move is the cause.
-        3. A member of its StatefulSet is not Ready.
-        4. It should have several pods, but exactly one is Ready. A terminating pod counts until it stops being Ready.
-        """
+        """Why no further pod of the workload should be evicted now, or "" if one may be."""
         if self.unready_replacement is not None:
             return f"pod {self.unready_replacement.key}, which replaces an evicted pod, is not ready"
         if self.missing_count:
