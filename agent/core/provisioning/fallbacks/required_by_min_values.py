@@ -21,34 +21,33 @@ from agent.model.scheduling_constraints import Requirement
 def enforce_min_values(adder: FallbackAdder, launches: list[AllowedLaunch]) -> list[AllowedLaunch]:
     """Add the required fallbacks to each launch's ``mask``, and return the launches that were not canceled.
 
-    Earlier launches take precedence. While the first one that lacks fallbacks cannot get them, the last one that lacks
-    them is canceled, to free its part of the limits. In the end, that may be the first one itself.
+    Earlier launches take precedence. Suppose that A, B and C lack fallbacks, and the limits leave no room for A's. Then
+    C is canceled to make room. If that is not enough, B is canceled, and finally A itself.
     """
     lacking = [launch for launch in launches if _why_below_min_values(adder, launch) is not None]
     while lacking:
-        first_lacking = lacking[0]
-        _add_required_fallbacks(adder, first_lacking)
-        reason = _why_below_min_values(adder, first_lacking)
+        earliest = lacking[0]
+        _add_required_fallbacks(adder, earliest)
+        reason = _why_below_min_values(adder, earliest)
         if reason is None:
             lacking.pop(0)
-            continue
-        # It may be in another pool. Then only maxPricePerHour is freed, and that pool gets the first one's reason.
-        last_lacking = lacking.pop()
-        adder.tracker.record_rejection(last_lacking.pool, reason)
-        adder.tracker.cancel_launch(last_lacking)
-        launches = [launch for launch in launches if launch is not last_lacking]
+        else:
+            # This launch may be in another pool than ``earliest``, with which it still shares maxPricePerHour.
+            canceled = lacking.pop()
+            adder.tracker.record_rejection(canceled.pool, reason)
+            adder.tracker.cancel_launch(canceled)
+            launches = [launch for launch in launches if launch is not canceled]
     return launches
 
 
 def _add_required_fallbacks(adder: FallbackAdder, launch: AllowedLaunch) -> None:
-    """Add to ``launch.mask`` the cheapest fallbacks that meet the pool's minValues, as far as the limits allow."""
+    """Give a launch that is below its pool's minValues the cheapest fallbacks that meet them, within the limits."""
     pool = adder.tracker.pools[launch.pool]
     candidates = adder.candidates(launch)
-    # The fewest are tried first. If the limits reject some of those, more expensive ones may take their place.
-    for mask in (_fewest_for_min_values(adder.offerings, pool, candidates), candidates):
-        if find_unmet_min_values(adder.offerings, pool, launch.mask) is None:
-            return
-        adder.add(launch, mask, may_grow=True)
+    adder.add(launch, _fewest_for_min_values(adder.offerings, pool, candidates), may_grow=True)
+    if find_unmet_min_values(adder.offerings, pool, launch.mask) is not None:
+        # The limits may have rejected some of those, so let more expensive ones take their place.
+        adder.add(launch, candidates, may_grow=True)
 
 
 def _fewest_for_min_values(offerings: OfferingIndex, pool: NodePool, mask: OfferingMask) -> OfferingMask:
