@@ -9,7 +9,7 @@ pods, or several that must share a node. A *mask* is a set of offerings, as the 
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import ceil
 
 from agent.core.provisioning.bin_packing.offering_masks import OfferingMask
@@ -51,29 +51,39 @@ def reserved_for_later_batches(
         return {}
 
     masks = [demands[batch[0]].mask for batch in batches]
-    units_per_batch = []
-    for batch in batches:
-        units_per_batch.append(sum(remaining_units[index] for index in batch))
+    units_per_batch = [sum(remaining_units[index] for index in batch) for batch in batches]
+    own_mask, own_units = masks[0], units_per_batch[0]
 
     reserved: dict[int, int] = {}
     for later in range(1, len(batches)):
-        if not units_per_batch[0] or not masks[0] & masks[later]:
+        if not own_units or not own_mask & masks[later]:
             continue
-        capped = [
-            index for index in batches[later] if remaining_units[index] and _caps_own_pods(demands[index].host_rule)
-        ]
-        if not capped:
-            continue
-        competing_units = sum(units_per_batch[earlier] for earlier in range(later) if masks[earlier] & masks[later])
-        # Many demands have a single unit, so what one gains by rounding up is taken from the next. With a share of a
-        # third, the first of three such demands is usable, which is 2/3 too much, and the others are reserved.
-        excess = 0.0
-        for index in capped:
-            entitled = remaining_units[index] * units_per_batch[0] / competing_units - excess
-            usable = min(remaining_units[index], ceil(entitled))
-            excess = usable - entitled
-            reserved[index] = remaining_units[index] - usable
+        capped = {
+            index: remaining_units[index]
+            for index in batches[later]
+            if remaining_units[index] and _caps_own_pods(demands[index].host_rule)
+        }
+        if capped:
+            # The batches that could take these pods before their turn. The first is among them, so the sum is not 0.
+            all_units = sum(units_per_batch[earlier] for earlier in range(later) if masks[earlier] & masks[later])
+            reserved |= _beyond_share(capped, own_units, all_units)
     return reserved
+
+
+def _beyond_share(units_by_demand: Mapping[int, int], own_units: int, all_units: int) -> dict[int, int]:
+    """Return the units of each demand that are left after taking the share ``own_units / all_units``.
+
+    Many demands have a single unit, so what one gains by rounding up is taken from the next. With a share of a third,
+    the first of three such demands is taken, which is 2/3 too much, and the other two are left.
+    """
+    left: dict[int, int] = {}
+    excess = 0.0  # less than one unit, so ``taken`` is not negative
+    for index, units in units_by_demand.items():
+        entitled = units * own_units / all_units - excess
+        taken = min(units, ceil(entitled))
+        excess = taken - entitled
+        left[index] = units - taken
+    return left
 
 
 def _caps_own_pods(rule: HostRule) -> bool:
