@@ -1,4 +1,4 @@
-"""Checks whether a node has the DRA devices that a resource name stands for.
+"""Checks whether a node has the DRA devices that a resource name stands for. Those devices are the name's *need*.
 
 The name is one of these:
 
@@ -6,8 +6,8 @@ The name is one of these:
 * ``nvidia.com/gpu``: an extended resource, from a device plugin or from the devices of a DeviceClass.
 * ``claims.joinery.sh/paused-DIGEST``: devices that satisfy all ResourceClaims of a pod. ``DIGEST`` is their hash.
 
-If a node lacks them, its NodePool launches no more nodes for them. That is a *pause*, and it is stored under this name.
-So ResourceClaims have their ``paused-`` name from the start, whether or not a pause follows.
+If a node lacks the devices, its NodePool launches no more nodes for them. That *pause* is stored under the name. The
+prefix ``paused-`` marks only the third kind of name, and does not mean that there is a pause.
 """
 
 from collections.abc import Sequence
@@ -54,7 +54,7 @@ class DeviceChecker:
         self._registry = registry
 
     def need_for(self, resource: str) -> DeviceNeed:
-        """Return the need for a driver's devices, or for an extended resource."""
+        """Return the need for a driver's devices, or for an extended resource. Not for a ``paused-`` name."""
         if resource.startswith(DEVICE_RESOURCE_PREFIX):
             return DriverNeed(resource, driver=resource.removeprefix(DEVICE_RESOURCE_PREFIX))
         return ClaimsNeed(resource, variants=self._registry.variants_of(resource))
@@ -63,8 +63,8 @@ class DeviceChecker:
         """Add one pod's ResourceClaims to the registry, and return their need."""
         return ClaimsNeed(pause_resource_for(specs), variants=self._registry.register(specs).variants)
 
-    def register_paused_claims(self, resource: str) -> DeviceNeed:
-        """Return the need for a paused resource. If it stands for a pod's ResourceClaims, add those to the registry."""
+    def register_resource(self, resource: str) -> DeviceNeed:
+        """Return the need for a name of any kind. If it stands for ResourceClaims, add those to the registry."""
         if not resource.startswith(PAUSED_PREFIX):
             return self.need_for(resource)
         specs = self._specs_by_pause_resource.get(resource)

@@ -98,7 +98,7 @@ def _has_recovered(key: str, pause: Backoff, pool_nodes: Sequence[RegisteredNode
     """Return whether the failed node has got its devices after all, or a node that joined later has them."""
     if not pool_nodes:
         return False
-    need = checker.register_paused_claims(resource_of_pause_key(key))  # the devices that the pause is about
+    need = checker.register_resource(resource_of_pause_key(key))  # the devices that the pause is about
     working_nodes = [registered for registered in pool_nodes if checker.is_met_on(need, registered.node)]
     return any(
         working.claim.name == pause.claim or working.registered_at > pause.failed_at for working in working_nodes
