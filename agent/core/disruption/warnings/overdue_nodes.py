@@ -150,23 +150,20 @@ def _runs_only_small_jobs(candidate: Candidate) -> bool:
 def _without_closed_pool_shortages(
     cluster: ClusterState, candidate: Candidate, causes: list[BlockedNode]
 ) -> list[BlockedNode]:
-    if causes and _are_shortages_expected(cluster, candidate):
-        return [cause for cause in causes if not _is_lack_of_nodes_or_replicas(cluster, candidate, cause)]
-    return causes
-
-
-def _are_shortages_expected(cluster: ClusterState, candidate: Candidate) -> bool:
-    """Return whether a lack of nodes or replicas is explained by the pool being closed, or having just opened."""
+    """Drop the lack of nodes or replicas that is normal while the node's pool is closed, or has just opened."""
+    if not causes:
+        return causes
     now = cluster.snapshot.now
     is_or_was_closed = _is_closed(candidate.pool, now) or _is_closed(candidate.pool, now - _JUST_OPENED_FOR)
-    return is_or_was_closed and not _stalled_long_ago_while_open(cluster, candidate)
+    if not is_or_was_closed or _stalled_long_ago_while_open(cluster, candidate):
+        return causes
+    return [cause for cause in causes if not _is_lack_of_nodes_or_replicas(cluster, candidate, cause)]
 
 
 def _stalled_long_ago_while_open(cluster: ClusterState, candidate: Candidate) -> bool:
-    """Return whether the node's blockers predate the closed hours, so that those do not explain them.
+    """Return whether the node stalled over a day ago, during open hours. Closed hours then do not explain its blockers.
 
-    A node that stalls on Monday at noon has no warning on Monday night, but keeps it from Tuesday night on. One that
-    drifts just before its pool closes stalls while it is closed, which shows nothing about the open hours.
+    For example, a node that stalls on Monday at noon loses its warning on Monday night, but keeps it on Tuesday night.
     """
     due = _due_by_drift_or_expiry(cluster, candidate)
     if due is None:
@@ -180,6 +177,7 @@ def _is_closed(pool: NodePool, at: datetime) -> bool:
 
 
 def _is_lack_of_nodes_or_replicas(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> bool:
+    """Return whether the cause is that too few nodes or replicas run. A PDB counts if it has unready pods."""
     if cause.kind == BlockerKind.PDB:
         return has_pdb_with_unready_pods(cluster, candidate)
     return cause.kind in {BlockerKind.NO_TARGET_NODE, BlockerKind.NO_REPLACEMENT, BlockerKind.REPLICAS}
