@@ -49,7 +49,7 @@ def find_dying_pods(cluster: ClusterState, drains: Iterable[Drain]) -> DyingPods
         if _is_terminated(cluster, drain):
             gone_nodes.add(drain.node.name)
         elif _is_about_to_be_terminated(cluster, drain):
-            nodes = deferrable_nodes if _may_wait(cluster, drain) else urgent_nodes
+            nodes = deferrable_nodes if _can_pdbs_delay_termination(cluster, drain) else urgent_nodes
             nodes.append(drain.node.name)
 
     # The pods of these nodes die whatever their PDBs say.
@@ -80,23 +80,20 @@ def _exceeded_pdb(
 ) -> PodDisruptionBudget | None:
     """Return a PDB that has dying pods, and cannot spare one node's serving pods in addition; or None.
 
-    PDBs without dying pods are left to ``awaited_pods``, because their status is accurate.
+    PDBs without dying pods have an accurate status, which ``evictions.awaited_pods`` checks during the drain.
     """
-    affected_pods: list[Pod] = []
-    for pdb_key, pods in serving_by_pdb.items():
-        if pdb_key in dying_by_pdb:
-            affected_pods += pods
+    affected_pods = [pod for pdb_key, pods in serving_by_pdb.items() if pdb_key in dying_by_pdb for pod in pods]
     violation = find_violated_pdb(cluster, affected_pods, dying_by_pdb)
     if violation is None:
         return None
     pdb, _ = violation
-    # Only an affected pod's second PDB can be without dying pods, and it then hides any further violation. But a drain
-    # normally waits for a pod with two PDBs, so that its node does not get here.
+    # If a pod has two PDBs, this may be the one without dying pods, and the remaining PDBs then go unchecked. Such a
+    # pod normally holds up the drain, so that its node does not get here.
     return pdb if pdb.key in dying_by_pdb else None
 
 
 def _blocker(pdb: PodDisruptionBudget, dying_pod: Pod) -> DrainBlocker:
-    # It never becomes overdue. If it lasts long, the drain of the dying pod's own node says why.
+    # This blocker has no ``overdue_at``: if the wait is long, the drain of the dying pod's own node warns of it.
     node_name = dying_pod.node_name
     return DrainBlocker(
         f"PodDisruptionBudget {pdb.key} still counts a pod that will be lost with node {node_name}, so another "
@@ -110,7 +107,7 @@ def _is_serving(pod: Pod) -> bool:
     return pod.ready and is_active(pod) and not serves_only_its_node
 
 
-def _may_wait(cluster: ClusterState, drain: Drain) -> bool:
+def _can_pdbs_delay_termination(cluster: ClusterState, drain: Drain) -> bool:
     """Return whether the node still works, and its drain's deadline has not come."""
     deadline = drain.disruption.deadline
     return not drain.disruption.skips_graceful_drain and (deadline is None or cluster.snapshot.now < deadline)
