@@ -68,17 +68,12 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
     blocked_deletions = BlockedDeletions.after(cluster, plan)
     removed_claims = _deleted_claims(snapshot, plan) - blocked_deletions.by_claim.keys()
     removed_nodes = _node_names(cluster, removed_claims)
-    claims, started_nodes = _remaining_claims(snapshot, plan, removed_claims, started)
-    # Only real instances remain. No EC2 instance is made up for the NodeClaims that are launched in the simulation.
-    instances = _instances_of(snapshot, claims)
+    kept_claims = _remaining_claims(snapshot, plan, removed_claims, started)
 
+    started_nodes = [node for name, (_, node) in started.items() if name not in removed_claims]
     # A node that was still starting is replaced by its ready copy.
     outdated_nodes = removed_nodes | {node.name for node in started_nodes}
-    nodes = [node for node in snapshot.nodes if node.name not in outdated_nodes]
-    nodes += started_nodes
-    for claim, node in launched.values():
-        claims.append(claim)
-        nodes.append(node)
+    unchanged_nodes = [node for node in snapshot.nodes if node.name not in outdated_nodes]
 
     partly_drained_nodes = _partly_drained_nodes(cluster, plan, blocked_deletions)
     target_nodes = _target_nodes(plan, started, launched)
@@ -87,11 +82,11 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
         snapshot,
         now=now,
         seed=f"{snapshot.seed}+",  # The names of new NodeClaims are derived from the seed, so it has to change.
-        claims=tuple(claims),
-        nodes=tuple(nodes),
+        claims=(*kept_claims, *(claim for claim, _ in launched.values())),
+        nodes=(*unchanged_nodes, *started_nodes, *(node for _, node in launched.values())),
         pods=_pods_after_plan(snapshot.pods, removed_nodes, partly_drained_nodes, target_nodes),
         pools=tuple(_with_written_status(pool, plan) for pool in snapshot.pools),
-        instances=instances,
+        instances=_instances_of(snapshot, kept_claims),  # No instance is made up for a simulated launch.
         # Certificate requests and running actions count as completed too.
         certificate_requests=(),
         busy=(),
@@ -111,21 +106,12 @@ def _deleted_claims(snapshot: Snapshot, plan: Plan) -> set[str]:
 
 def _remaining_claims(
     snapshot: Snapshot, plan: Plan, removed_claims: Collection[str], started: Mapping[ClaimName, _ClaimAndNode]
-) -> tuple[list[NodeClaim], list[Node]]:
-    """Return the existing NodeClaims that remain after the plan, and the nodes of those that finish starting."""
+) -> list[NodeClaim]:
+    """Return the existing NodeClaims that remain after the plan. Those that were starting are ready."""
     pod_event_times = {action.claim.name: action.at for action in plan.actions if isinstance(action, RecordPodEvent)}
-    claims: list[NodeClaim] = []
-    started_nodes: list[Node] = []
-    for claim in snapshot.claims:
-        if claim.name in removed_claims:
-            continue
-        if claim.name in started:
-            started_claim, node = started[claim.name]
-            claims.append(_with_pod_event(started_claim, pod_event_times))
-            started_nodes.append(node)
-        else:
-            claims.append(_with_pod_event(claim, pod_event_times))
-    return claims, started_nodes
+    started_claims = {name: claim for name, (claim, _) in started.items()}
+    remaining = (claim for claim in snapshot.claims if claim.name not in removed_claims)
+    return [_with_pod_event(started_claims.get(claim.name, claim), pod_event_times) for claim in remaining]
 
 
 def _partly_drained_nodes(cluster: ClusterState, plan: Plan, blocked_deletions: BlockedDeletions) -> set[NodeName]:
