@@ -11,7 +11,7 @@ All pods that must go are in ``Drain.pods_to_wait_for``. Each is tied to the nod
 to finish its work (``finishing_pods``), or else is one of the ``pods_to_move``. Some pods are also:
 
 * spared (``spared_pods``): never due, not even at the deadline, because their data might be harmed.
-* left pending (``will_leave_pending``): evicted although they have no target node.
+* left pending (``will_leave_pending``): pods to move that are evicted although they have no target node.
 """
 
 from collections.abc import Sequence
@@ -64,35 +64,38 @@ def due_pods(cluster: ClusterState, drain: Drain) -> list[Pod]:
 
 def _pods_not_held_back(cluster: ClusterState, drain: Drain) -> list[Pod]:
     """Return the pods to wait for, less the spared ones and those that must keep running in this phase of the drain."""
-    gets_requests = late_requests.termination_blocker(cluster, drain) is not None  # from a load balancer
-    left_pending = [pod for pod in drain.pods_to_move if _is_left_pending(drain, pod)]
-    has_pods_to_reschedule = len(left_pending) < len(drain.pods_to_move)
+    gets_load_balancer_traffic = late_requests.termination_blocker(cluster, drain) is not None
+    left_pending = _pods_left_pending(drain)
+    has_pods_to_reschedule = any(not drain.will_leave_pending(pod) for pod in drain.pods_to_move)
+
+    # DaemonSets and other per-node pods carry the traffic, and support the pods that run until the end.
+    needs_tied_pods = gets_load_balancer_traffic or bool(left_pending or drain.spared_pods)
+    # A pod that is left pending is down from its eviction on, so it serves until nothing else delays the drain.
+    is_drain_delayed = gets_load_balancer_traffic or has_pods_to_reschedule
 
     candidates = [pod for pod in drain.pods_to_wait_for if pod not in drain.spared_pods]
-    if gets_requests or left_pending or drain.spared_pods:
-        # DaemonSets and other per-node pods carry the traffic, and support the pods that run until the end.
+    if needs_tied_pods:
         candidates = [pod for pod in candidates if not pod.is_tied_to_node]
-    if gets_requests or has_pods_to_reschedule:
-        # A pod that is left pending is down from its eviction on, so it serves until nothing else delays the drain.
+    if is_drain_delayed:
         candidates = [pod for pod in candidates if pod not in left_pending]
     return candidates
 
 
-def _is_left_pending(drain: Drain, pod: Pod) -> bool:
-    return drain.will_leave_pending(pod) and pod in drain.pods_to_move
+def _pods_left_pending(drain: Drain) -> list[Pod]:
+    return [pod for pod in drain.pods_to_move if drain.will_leave_pending(pod)]
 
 
 def _due_early(cluster: ClusterState, drain: Drain, candidates: Sequence[Pod]) -> list[Pod]:
     """Return the candidates that skip their tier: EBS controllers and, if there is a deadline, serving replicas."""
     # The EBS driver's controller is a critical pod, and would come last. But volumes wait until it has moved.
-    ebs_controllers = [pod for pod in candidates if is_ebs_controller(pod) and not _is_left_pending(drain, pod)]
+    ebs_controllers = [pod for pod in candidates if is_ebs_controller(pod) and pod not in _pods_left_pending(drain)]
     if drain.disruption.deadline is None:
         return ebs_controllers
     # Replicas need time to be evicted one by one, which a slow pod of a lower tier could use up.
-    replicas = [
-        pod for pod in candidates if replica_roles.is_serving_replica(cluster, pod) and pod not in ebs_controllers
-    ]
-    return ebs_controllers + [pod for pod in replicas if _rank_of(cluster, pod) is _Rank.CLIENT]
+    # A database is not due early, because it must outlast its clients.
+    replicas = [pod for pod in candidates if replica_roles.is_serving_replica(cluster, pod)]
+    clients = [pod for pod in replicas if _rank_of(cluster, pod) is _Rank.CLIENT]
+    return ebs_controllers + [pod for pod in clients if pod not in ebs_controllers]
 
 
 def _due_by_deadline(cluster: ClusterState, drain: Drain) -> list[Pod]:
@@ -138,6 +141,5 @@ def most_constrained_first(cluster: ClusterState, drain: Drain, unblocked_pods: 
         pod for pod in pods if pod.key in drain.placements.ready_targets and not pdbs_blocking_eviction(cluster, pod)
     ]
     most_constrained = drain.placements.most_constrained_pods(cluster, competing)
-    return [
-        pod for pod in pods if pod in most_constrained or pod not in competing or is_out_of_time(cluster, drain, pod)
-    ]
+    delayed = [pod for pod in competing if pod not in most_constrained and not is_out_of_time(cluster, drain, pod)]
+    return [pod for pod in pods if pod not in delayed]
