@@ -2,6 +2,7 @@
 
 * A *level* says which of a group's preferences apply: level 0 has all of them, and the last level has none.
 * A *turn* is one call of ``place_group``: one group at one level.
+* A *candidate* is a domain with its existing ``nodes``, and its ``offerings`` for new ones (None if it may get none).
 * A *host rule* holds the constraints on pods that share a node.
 * An affinity is *waived* while it matches the pod itself and no placed pod, so that the first such pod can go anywhere.
   ``waived`` has the numbers of these affinities' pod selectors.
@@ -32,13 +33,11 @@ def place_group(
     if not candidates:
         return
     if waived := turn.topology_rules.waived_selectors():
-        candidates = with_affinity_capacities(turn, candidates, waived)
-        must_share_node = not waived.isdisjoint(turn.host_rule.affinity_selectors)
-        if must_share_node:
-            was_node_found = place_on_one_node(turn, candidates)
-            if was_node_found:
-                # The remaining pods get no new node, because it would separate them from the others.
-                candidates = [replace(domain, offerings=None) for domain in candidates]
+        candidates = with_affinity_capacities(turn, candidates, waived)  # ``_rank`` then prefers where most pods fit
+    must_share_node = not waived.isdisjoint(turn.host_rule.affinity_selectors)
+    if must_share_node and place_on_one_node(turn, candidates):
+        # That has placed as many pods as fit. The others get no new node, because it would separate them from those.
+        candidates = [replace(domain, offerings=None) for domain in candidates]
     _place_in_best_domains(turn, candidates)
 
 
@@ -52,10 +51,11 @@ def _place_in_best_domains(turn: GroupTurn, candidates: Sequence[CandidateDomain
         host_rule = without_affinity(turn.host_rule, waived)
         usable = []
         for domain in candidates:
-            if rules.allows(domain.values, thresholds):
-                domain.drop_full_nodes(turn.group, host_rule)
-                if domain.nodes or domain.offerings is not None:
-                    usable.append(domain)
+            if not rules.allows(domain.values, thresholds):
+                continue
+            domain.drop_full_nodes(turn.group, host_rule)  # from ``domain.nodes``, for the rest of this turn
+            if domain.nodes or domain.offerings is not None:
+                usable.append(domain)
         if not usable:
             return
         best = usable[0] if len(usable) == 1 else min(usable, key=partial(_rank, turn))
