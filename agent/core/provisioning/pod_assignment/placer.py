@@ -43,7 +43,7 @@ class Assignment(msgspec.Struct):
 
 
 class NodeChange(NamedTuple):
-    """Pods of one group that were put on a node or taken off it, with what it takes to undo that."""
+    """Pods of one group that were put on a node or taken off it, with the node's state before that, for undoing it."""
 
     node: ExistingNode
     group_index: int
@@ -60,7 +60,7 @@ class Drain(NamedTuple):
 
     succeeded: bool
     moves: list[NodeChange]
-    """The pods that found another node. They are back on their own unless the drain succeeded."""
+    """The pods that found another node. If the drain failed, these moves have been undone."""
 
 
 class Attempt(NamedTuple):
@@ -75,8 +75,8 @@ class Attempt(NamedTuple):
 class PodPlacer(msgspec.Struct):
     """Moves pods between ``waiting``, ``placed`` and the assignments, and keeps the topology counters up to date.
 
-    Each pod is in one of the three, and ``placement_order`` has those that are not waiting. Only ``try_drain`` departs
-    from that. No method checks whether a pod may go where the caller puts it.
+    Each pod is in one of the three, and ``placement_order`` has those that are not waiting. No method checks whether a
+    pod may go where the caller puts it.
     """
 
     groups: Sequence[PodGroup]
@@ -93,7 +93,7 @@ class PodPlacer(msgspec.Struct):
     new_node_tally: defaultdict[NodeDomains, int] = msgspec.field(default_factory=lambda: defaultdict(int))
     """How many pods were ever assigned to new nodes in each domain, even if unassigned since. It only breaks ties."""
     _drain_moves: list[NodeChange] | None = None
-    """During ``try_drain``, the placements that it may have to undo."""
+    """The undo log of ``try_drain``, to which ``_put_on_node`` appends. None outside of that call."""
     _rules_cache: dict[tuple[PodRules, int], TopologyRules] = {}
     _suitable_nodes_cache: dict[tuple[object, ...], dict[NodeDomains, NodeList]] = {}
 
@@ -158,9 +158,8 @@ class PodPlacer(msgspec.Struct):
         group = self.groups[group_index]
         counters = self._counters(group_index, level, node)
         if self._drain_moves is not None:
-            self._drain_moves.append(
-                NodeChange(node, group_index, keys, len(keys), counters, node.free, node.host_state)
-            )
+            move = NodeChange(node, group_index, keys, len(keys), counters, node.free, node.host_state)
+            self._drain_moves.append(move)
         node.add_pods(group, group.host_rules[level], len(keys))
         add_to_counts(counters, len(keys))
         self.placed.update(dict.fromkeys(keys, node))
@@ -176,24 +175,25 @@ class PodPlacer(msgspec.Struct):
     ) -> Drain:
         """Move all of the node's pods to other existing nodes, or none. After a success, the node takes no more pods.
 
-        No pod may be waiting before, and none is afterward. One group at a time waits again, and ``place_waiting`` is
-        called with its index. ``placed`` shows a pod's old node until it has a new one. ``placement_order`` is kept.
+        No pod may be waiting before, and none is afterward. ``place_waiting`` is called with each group's index, and
+        must use ``place_next``. Only during that call is a waiting pod also in ``placed`` and ``placement_order``.
         """
         # The pods leave first, so that their own affinities and spread constraints do not count them on this node.
         removals = self._empty_node(node, pods_by_group)
         moves: list[NodeChange] = []
         self._drain_moves = moves
-        succeeded = True
-        for group_index, keys in pods_by_group.items():
-            self.waiting[group_index] = list(keys)
-            place_waiting(group_index)
-            if self.waiting[group_index]:
-                self.waiting[group_index] = []
-                self._undo([*removals, *moves])
-                succeeded = False
-                break
+        succeeded = all(self._place_again(index, keys, place_waiting) for index, keys in pods_by_group.items())
         self._drain_moves = None
+        if not succeeded:
+            self._undo([*removals, *moves])
         return Drain(succeeded, moves)
+
+    def _place_again(self, group_index: int, keys: Sequence[PodKey], place_waiting: Callable[[int], None]) -> bool:
+        """Offer these pods to ``place_waiting``, and return whether it placed them all. None is left waiting."""
+        self.waiting[group_index] = list(keys)
+        place_waiting(group_index)
+        unplaced_keys, self.waiting[group_index] = self.waiting[group_index], []
+        return not unplaced_keys
 
     def _empty_node(self, node: ExistingNode, pods_by_group: Mapping[int, Sequence[PodKey]]) -> list[NodeChange]:
         """Take these placed pods off the node, and let it take no others."""
