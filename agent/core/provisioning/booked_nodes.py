@@ -64,7 +64,7 @@ def plan_uncordons(cluster: ClusterState, placements: Sequence[Placement]) -> tu
             due_nodes_by_request[request_key].append(booked_node)
 
     actions = [
-        _uncordon_action(key, nodes, bookings.active_requests.get(key))
+        _uncordon_action(key, nodes, bookings.state_by_request.get(key))
         for key, nodes in sorted(due_nodes_by_request.items())
     ]
     return actions, wake_times
@@ -83,7 +83,7 @@ class _Bookings:
             self._planned_keys_by_node[placement.node].append(placement.pod)
 
         placed_keys = {placement.pod for placement in placements}
-        self.active_requests = {
+        self.state_by_request = {
             active.request.key: _RequestState(
                 is_provisioned=active.request.is_true("Provisioned"),
                 is_fully_placed=placed_keys.issuperset(active.unbound_keys),
@@ -98,20 +98,20 @@ class _Bookings:
 
     def due_at(self, node: Node, request_key: str) -> datetime | None:
         """Return when to uncordon the node, or None if it waits for an event and not for a time."""
-        request = self.active_requests.get(request_key)
-        if request is None or not node.unschedulable:
+        state = self.state_by_request.get(request_key)
+        if state is None or not node.unschedulable:
             return self._now  # the request has ended, or the node is uncordoned but its NodeClaim is still booked
-        if not request.is_provisioned or node.name not in self._ready_names:
+        if not state.is_provisioned or node.name not in self._ready_names:
             return None
 
         planned_keys = self._planned_keys_by_node[node.name]
         arrived_pods = self.arrived_pods(node)
-        is_unneeded = not planned_keys and request.is_fully_placed  # all the request's pods fit elsewhere
+        is_unneeded = not planned_keys and state.is_fully_placed  # all the request's pods fit elsewhere
         if not arrived_pods and not is_unneeded:
             return None
-        due_at = _remaining_pods_deadline(arrived_pods, len(planned_keys)) or self._now
-        if request.has_rivals:
-            return max(due_at, _scheduler_retry_deadline(arrived_pods, self._cordoned_count) or self._now)
+        due_at = _remaining_pods_deadline(arrived_pods, len(planned_keys), self._now)
+        if state.has_rivals:
+            return max(due_at, _scheduler_retry_deadline(arrived_pods, self._cordoned_count, self._now))
         return due_at
 
 
@@ -120,10 +120,10 @@ def _has_rivals(request_key: str, pending_pods: Iterable[Pod]) -> bool:
     return any(gang_name(pod) != request_key for pod in pending_pods)
 
 
-def _uncordon_action(request_key: str, nodes: list[BookedNode], request: _RequestState | None) -> OpenNodes:
-    """Return the action that uncordons a request's due nodes. ``request`` is None if it has ended."""
-    has_rivals = request is not None and request.has_rivals
-    cause = "its pods have been created" if request is not None else "it no longer needs capacity"
+def _uncordon_action(request_key: str, nodes: list[BookedNode], state: _RequestState | None) -> OpenNodes:
+    """Return the action that uncordons a request's due nodes. ``state`` is None if the request has ended."""
+    has_rivals = state is not None and state.has_rivals
+    cause = "its pods have been created" if state is not None else "it no longer needs capacity"
     reason = Reason("BookingEnded", f"nodes of ProvisioningRequest {request_key} are uncordoned, because {cause}")
     if has_rivals:
         # One node at a time. Otherwise kube-scheduler could clear the nominations of the request's pods, and give
@@ -142,20 +142,20 @@ def _booked_nodes(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Node]]:
             yield claim, node
 
 
-def _remaining_pods_deadline(arrived_pods: Sequence[Pod], planned_count: int) -> datetime | None:
-    """Return until when a node waits for the rest of its ``planned_count`` pods, or None if it need not wait.
+def _remaining_pods_deadline(arrived_pods: Sequence[Pod], planned_count: int, now: datetime) -> datetime:
+    """Return until when a node waits for the rest of its ``planned_count`` pods, or ``now`` if it need not wait.
 
     A pod that kube-scheduler has not tried yet counts as missing, because that try would remove its nomination.
     """
     tried_count = sum(pod.unschedulable for pod in arrived_pods)
     if tried_count == planned_count:
-        return None
+        return now
     creation_times = [pod.meta.created_at for pod in arrived_pods if pod.meta.created_at is not None]
-    return min(creation_times) + REMAINING_PODS_TIMEOUT if creation_times else None
+    return min(creation_times) + REMAINING_PODS_TIMEOUT if creation_times else now
 
 
-def _scheduler_retry_deadline(arrived_pods: Iterable[Pod], cordoned_count: int) -> datetime | None:
-    """Return until when a node waits for kube-scheduler to retry its pods, or None if no retry is due.
+def _scheduler_retry_deadline(arrived_pods: Iterable[Pod], cordoned_count: int, now: datetime) -> datetime:
+    """Return until when a node waits for kube-scheduler to retry its pods, or ``now`` if no retry is due.
 
     Each uncordoned node causes a retry, which would remove a new nomination. That retry is still to come if the pod's
     last attempt counted more cordoned nodes than there are now.
@@ -165,4 +165,4 @@ def _scheduler_retry_deadline(arrived_pods: Iterable[Pod], cordoned_count: int) 
         is_retry_due = match is not None and int(match[1]) > cordoned_count
         if is_retry_due and pod.meta.created_at is not None:
             return pod.meta.created_at + SCHEDULER_RETRY_TIMEOUT
-    return None
+    return now
