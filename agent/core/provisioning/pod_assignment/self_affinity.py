@@ -49,9 +49,9 @@ def with_affinity_capacities(
     placer = turn.placer
     totals = [0] * len(candidates)
     # The pods that must be together may belong to several groups, for example because their requests differ.
-    for group_index, keys in placer.waiting.items():
+    for group_index, waiting_pods in placer.waiting.items():
         required_affinities = placer.groups[group_index].required_level.affinity
-        if keys and any(affinity.selector in waived for affinity in required_affinities):
+        if waiting_pods and any(affinity.selector in waived for affinity in required_affinities):
             for index, capacity in enumerate(_group_capacities(turn, group_index, candidates)):
                 totals[index] += capacity
     return [
@@ -65,16 +65,18 @@ def _group_capacities(turn: GroupTurn, group_index: int, candidates: Sequence[Ca
     level = turn.placer.last_level(group_index)
     group_turn = GroupTurn.of(turn.placer, group_index, level, turn.domain_finder, assignments=[])  # it assigns nothing
     # This group may use other topology keys than the candidates, so its domains are matched to them by overlap.
-    capacities = [(domain, _pod_capacity(group_turn, domain)) for domain in candidate_domains(group_turn)]
-    totals = [sum(count for domain, count in capacities if candidate.overlaps(domain)) for candidate in candidates]
-    return [min(total, group_turn.waiting_count) for total in totals]
+    own_domains = [(domain, _pod_capacity(group_turn, domain)) for domain in candidate_domains(group_turn)]
+    capacities = []
+    for candidate in candidates:
+        overlapping_capacity = sum(capacity for domain, capacity in own_domains if candidate.overlaps(domain))
+        capacities.append(min(overlapping_capacity, group_turn.waiting_count))
+    return capacities
 
 
 def _pod_capacity(turn: GroupTurn, domain: CandidateDomain) -> int:
     """Return for how many of the group's waiting pods the domain has resources: all, if nodes can be launched."""
     waiting_count = turn.waiting_count
-    can_launch = domain.offerings is not None
-    if can_launch:
+    if domain.offerings is not None:
         return waiting_count
     return sum(node.count_fitting(turn.group, NO_HOST_RULE, waiting_count) for node in domain.nodes)
 
@@ -116,7 +118,6 @@ def _shared_node_options(
     turn: GroupTurn, host_rule: HostRule, candidates: list[CandidateDomain]
 ) -> list[_SharedNodeOption]:
     """Return the nodes that can take at least one of the group's pods, existing or new."""
-    group = turn.group
     rules = turn.topology_rules
     thresholds = rules.thresholds()
     waiting_count = turn.waiting_count
@@ -125,11 +126,11 @@ def _shared_node_options(
     for domain in candidates:
         if not rules.allows(domain.values, thresholds):
             continue
-        for node in reversed(domain.nodes):  # a stack, whose top node wins a tie
-            options.append(_SharedNodeOption(node.count_fitting(group, host_rule, waiting_count), domain, node))
+        for node in reversed(domain.nodes):  # the last node is the next to be used, so it should win a tie
+            options.append(_SharedNodeOption(node.count_fitting(turn.group, host_rule, waiting_count), domain, node))
         if domain.offerings is not None:
-            allowed_by_rule = EMPTY_HOST.count_fitting(host_rule, waiting_count)
-            pod_count = turn.domain_finder.pods_per_node(domain.offerings, group, allowed_by_rule)
+            allowed_on_new_node = EMPTY_HOST.count_fitting(host_rule, waiting_count)
+            pod_count = turn.domain_finder.pods_per_node(domain.offerings, turn.group, allowed_on_new_node)
             options.append(_SharedNodeOption(pod_count, domain))
     return [option for option in options if option.pod_count]
 
@@ -139,10 +140,10 @@ def _count_placeable_pods(
 ) -> int:
     """Return how many pods in a row the topology rules allow in the domain ``values``, at most ``max_pods``.
 
-    The caller must have checked that the first pod is allowed, so the result is at least 1.
+    ``counters`` point into the tables that ``rules`` reads, so each pod that is added to them can change what is
+    allowed for the next. They are restored at the end, because the placer counts the pods when it places them.
     """
-    # The pods are counted on trial, and subtracted again at the end. Each can change the thresholds for the next.
-    pod_count = 1
+    pod_count = 1  # ``_shared_node_options`` has checked that the first pod is allowed
     add_to_counts(counters, 1)
     while pod_count < max_pods and rules.allows(values, rules.thresholds()):
         add_to_counts(counters, 1)
