@@ -57,13 +57,13 @@ def estimate_waste(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[Ca
 
 def _estimate(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[Candidate, int]:
     """Return what each blocked node wastes: its price if its pods fit on the others, else what a cheaper type saves."""
-    blocked = [c for c in nodes if indefinite_blocker(cluster, c) is not None]
+    blocked = [candidate for candidate in nodes if indefinite_blocker(cluster, candidate) is not None]
     # If either of two nodes could be removed, the warning should name the one that an edit unblocks without downtime,
     # and not that of a database.
     blocked.sort(key=lambda c: (_needs_downtime(cluster, c), -c.price, _utilization(cluster, c.node)))
     # Pods move first to the nodes that are the last to be removed. `_loads_after_removal` tries `loads` in this order.
-    targets = [c for c in nodes if c not in blocked] + blocked[::-1]
-    loads = {c: _Load(c.pods, free_capacity_of(cluster, c.node)) for c in targets}
+    targets = [candidate for candidate in nodes if candidate not in blocked] + blocked[::-1]
+    loads = {target: _Load(target.pods, free_capacity_of(cluster, target.node)) for target in targets}
 
     waste_by_node: dict[Candidate, int] = {}
     for candidate in blocked:
@@ -74,14 +74,10 @@ def _estimate(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[Candida
             waste_by_node[candidate] = candidate.price
             loads = remaining_loads
 
-    for candidate in blocked:
-        if candidate not in loads:
-            continue  # counted as removed
-        requested = candidate.node.allocatable - loads[candidate].free
-        if _largest_share(requested, candidate.node) <= _MAX_UTILIZATION_TO_SHRINK:
-            saving = candidate.price - _cheapest_sufficient_price(cluster, candidate, requested)
-            if saving > 0:
-                waste_by_node[candidate] = saving
+    blocked_and_kept = [candidate for candidate in blocked if candidate in loads]
+    for candidate in blocked_and_kept:
+        if saving := _saving_by_shrinking(cluster, candidate, loads[candidate]):
+            waste_by_node[candidate] = saving
     return waste_by_node
 
 
@@ -92,12 +88,11 @@ def indefinite_blocker(cluster: ClusterState, candidate: Candidate) -> Disruptio
     """
     if not UnderutilizationMethod().why_disrupt(cluster, candidate):
         return None
+    now = cluster.snapshot.now
     for blocker in find_blockers(cluster, candidate, UnderutilizationMethod.reason):
         if blocker.kind is BlockerKind.ANNOTATION:
             return None
-        is_finite_job = blocker.kind is BlockerKind.WORK and not may_never_finish(
-            candidate.pods_to_wait_for, cluster.snapshot.now
-        )
+        is_finite_job = blocker.kind is BlockerKind.WORK and not may_never_finish(candidate.pods_to_wait_for, now)
         if not blocker.is_temporary and not is_finite_job:
             return blocker
     return None
@@ -135,27 +130,32 @@ def _loads_after_removal(
 
 def _may_move(cluster: ClusterState, pod: Pod, old: Node, new: Node, pods_on_new: Iterable[Pod]) -> bool:
     """Return whether the new node roughly suits the pod's selectors, its volume's zone and its anti-affinity."""
-    if pod.node_selector or pod.affinity_terms:
-        labels = dict(new.meta.labels)
-        if hostname := pinned_host(cluster, pod):
-            # The warning advises unpinning such a pod, so only its other selectors count.
-            labels[names.HOSTNAME] = hostname
-        node_labels = cluster.once(labels_as_requirements, tuple(labels.items()))
-        if all(node_labels.incompatible_key(term) for term in node_affinity(pod)):
-            return False
+    if (pod.node_selector or pod.affinity_terms) and not _meets_node_affinity(cluster, pod, new):
+        return False
     # `pod.claims` are PersistentVolumeClaims, whose volumes are assumed to be zonal.
     if pod.claims and old.meta.labels.get(names.ZONE) != new.meta.labels.get(names.ZONE):
         return False
     return not keeps_replicas_apart(pod) or all(other.owner_uid != pod.owner_uid for other in pods_on_new)
 
 
-def _cheapest_sufficient_price(cluster: ClusterState, candidate: Candidate, requested: Resources) -> int:
-    """Return the price of the pool's cheapest type that holds these requests and suits the pods, at most the node's."""
+def _meets_node_affinity(cluster: ClusterState, pod: Pod, node: Node) -> bool:
+    labels = dict(node.meta.labels)
+    if hostname := pinned_host(cluster, pod):
+        labels[names.HOSTNAME] = hostname  # the warning advises unpinning the pod, so only its other selectors count
+    node_labels = cluster.once(labels_as_requirements, tuple(labels.items()))
+    return any(not node_labels.incompatible_key(term) for term in node_affinity(pod))
+
+
+def _saving_by_shrinking(cluster: ClusterState, candidate: Candidate, load: _Load) -> int:
+    """Return what the pool's cheapest suitable type would save. It is 0 if the node is not oversized for the load."""
+    requested = candidate.node.allocatable - load.free
+    if _largest_share(requested, candidate.node) > _MAX_UTILIZATION_TO_SHRINK:
+        return 0
     capacity_type = candidate.claim.meta.labels.get(names.CAPACITY_TYPE, "on-demand")
     affinities = [node_affinity(pod) for pod in candidate.pods if pod.node_selector or pod.affinity_terms]
     for price, instance_type in cluster.once(types_by_price, candidate.pool.name, capacity_type):
         if price >= candidate.price or not requested.fits_in(instance_type.allocatable):
             continue
         if all(affinity_allows_type(terms, instance_type) for terms in affinities):
-            return price
-    return candidate.price
+            return candidate.price - price
+    return 0
