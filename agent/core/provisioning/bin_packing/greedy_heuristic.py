@@ -50,17 +50,15 @@ def pack_greedily(
 ) -> list[NewNode]:
     """Pack the pods onto new nodes, and return the nodes. Pods that fit no offering are left out.
 
-    Args:
-        problem: The pods and the offerings.
-        thorough: Whether to use ``ThoroughStrategy``, which is slower.
-        min_node_price: Cheaper types are avoided, unless all suitable types are cheaper. This leads to fewer nodes.
-        first_pod_choices: How many different demands to try as the first pod of each node.
+    Types below ``min_node_price`` are avoided, unless all suitable types are below it. This leads to fewer nodes.
+    ``first_pod_choices`` is how many different demands to try as the first pod of each node. ``thorough`` is slower.
     """
     strategy = ThoroughStrategy(problem) if thorough else QuickStrategy(problem)
     batches = form_batches(problem)
     remaining_units = [demand.count for demand in problem.demands]
     nodes: list[NewNode] = []
     for position, batch in enumerate(batches):
+        # This batch's nodes do not get the reserved units, which return to ``remaining_units`` afterward.
         reserved = reserved_for_later_batches(problem, remaining_units, batches[position:])
         usable_units = [units - reserved.get(index, 0) for index, units in enumerate(remaining_units)]
         unplaced = _UnplacedPods(problem, batch, usable_units)
@@ -76,6 +74,7 @@ class _UnplacedPods:
     def __init__(self, problem: PackingProblem, batch: list[int], units_by_demand: list[int]) -> None:
         demands = problem.demands
         self.units = units_by_demand
+        """By demand index. The plan's ``NodeFiller`` reads this same list, so ``take`` changes it in place."""
         self.batch = frozenset(batch)
         """The batch's own demands. Each node starts with one of them."""
         self.batch_mask = demands[batch[0]].mask  # the same for all demands of a batch
@@ -127,7 +126,7 @@ class _FillingPlan(NamedTuple):
     initial_prices: _Prices
 
     def is_outdated(self, total_requests: ResourceVector) -> bool:
-        # The current solution shrinks with the remaining pods, so that relative to it they would never seem to.
+        # Use the weights from when the plan was made. Current weights rise as requests fall, which would hide the fall.
         weights = self.initial_prices.inverse_capacity
         return sum(scaled(total_requests, weights)) <= sum(scaled(self.initial_requests, weights)) * _REPLAN_FRACTION
 
@@ -146,7 +145,7 @@ class _BatchPacker(NamedTuple):
         """Return the new nodes, and take their pods from ``unplaced``. Pods that no trial node accepts stay there."""
         nodes: list[NewNode] = []
         plan: _FillingPlan | None = None
-        while first_demands := self._first_pod_candidates(plan):
+        while first_demands := self._first_pod_candidates(plan):  # empty once the batch is placed
             plan = self._refresh_plan(plan)
             trial_nodes = self._trial_nodes(plan, first_demands)
             if not trial_nodes:
@@ -156,7 +155,7 @@ class _BatchPacker(NamedTuple):
         return nodes
 
     def _first_pod_candidates(self, plan: _FillingPlan | None) -> list[int]:
-        """Return the demands to try as the first pod of the next node. The list is empty once the batch is placed."""
+        """Return the demands that may start the next node, ordered by the previous node's plan, or else by index."""
         unplaced = self.unplaced
         order = plan.first_pod_order if plan else unplaced.eligible
         candidates = (index for index in order if unplaced.units[index] and index in unplaced.batch)
@@ -182,20 +181,21 @@ class _BatchPacker(NamedTuple):
     def _make_plan(self, prices: _Prices) -> _FillingPlan:
         unplaced = self.unplaced
         indexes = [index for index in unplaced.eligible if unplaced.units[index]]
-        capped, forced_nodes = under_tightest_cap(self.problem, indexes, unplaced.units)
+        capped_demands, forced_node_count = under_tightest_cap(self.problem, indexes, unplaced.units)
 
         # The batch's own demands come first, among them the capped ones, and among those the most valuable.
         def rank(index: int) -> tuple[bool, bool, float, int]:
             value = self.strategy.unit_value(index, prices.unit_prices)
-            return (index not in unplaced.batch, index not in capped, -value, index)
+            return (index not in unplaced.batch, index not in capped_demands, -value, index)
 
         order = sorted(indexes, key=rank)
-        caps_force_nodes = forced_nodes > max(1.0, prices.node_count)
+        caps_force_nodes = forced_node_count > max(1.0, prices.node_count)
         trial_types: TrialTypes
         if caps_force_nodes:
-            trial_types = EqualShareTypes(self.all_types, [amount / forced_nodes for amount in unplaced.total_requests])
+            requests_per_node = [amount / forced_node_count for amount in unplaced.total_requests]
+            trial_types = EqualShareTypes(self.all_types, requests_per_node)
             # The batch's own capped pods start the nodes. Each node should also take one of another batch.
-            one_per_node = [index for index in order if index in capped and index not in unplaced.batch]
+            one_per_node = [index for index in order if index in capped_demands and index not in unplaced.batch]
         else:
             trial_types = self.strategy.new_trial_types()
             one_per_node = []
