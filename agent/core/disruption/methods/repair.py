@@ -73,14 +73,15 @@ class RepairMethod(DisruptionMethod):
 
         due = due_for_repair(cluster, candidates)
         pool_blockers = tripped_breakers_if_repair_due(cluster)
+        # A node's own blocker takes precedence over its pool's circuit breaker. None means that neither applies.
         blockers = {c.claim.name: self.find_blocker(cluster, c) or pool_blockers.get(c.pool.name) for c in due}
-        unblocked = [c for c in due if blockers[c.claim.name] is None]
+        unblocked = [candidate for candidate in due if blockers[candidate.claim.name] is None]
         # Pods avoid every node with a problem, even one that is not due yet: they would have to move again.
         selection = select_voluntary(plan, self.reason, unblocked, excluded_targets=nodes_with_problems)
         messages = self._messages_by_claim(cluster, selection.chosen)
         plan.disrupt(selection.chosen, self.reason, messages, selection.simulation)
 
-        blockers |= selection.blockers
+        blockers |= selection.blockers  # why some of the unblocked nodes were not chosen
         for candidate in due:
             blocker = blockers[candidate.claim.name] or plan.budgets.find_blocker(candidate.pool, self.reason)
             if blocker is not None and candidate.claim.name not in plan.disrupted:
@@ -129,10 +130,8 @@ def tripped_circuit_breakers(cluster: ClusterState) -> dict[PoolName, Disruption
         if not is_running or is_otherwise_disrupted:
             continue
         node_counts[claim.pool] += 1
-        if (
-            node_health.unhealthy_conditions(node, cluster.snapshot.settings)
-            and find_data_blocker(cluster, node) is None
-        ):
+        problems = node_health.unhealthy_conditions(node, cluster.snapshot.settings)
+        if problems and find_data_blocker(cluster, node) is None:
             unhealthy_counts[claim.pool] += 1
 
     blockers: dict[PoolName, DisruptionBlocker] = {}
@@ -171,21 +170,18 @@ def _blocked_repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
         blocked = blocked_by_node.get(candidate.node.name)
         if blocked is None or pool.name in warned_pools:
             continue
-        if node_health.has_do_not_repair(candidate.claim, candidate.node) or _is_reported_elsewhere(
-            plan, candidate, blocked
-        ):
+        is_intended = node_health.has_do_not_repair(candidate.claim, candidate.node)
+        if is_intended or _is_reported_elsewhere(plan, candidate, blocked):
             continue
         problem = _due_problems(cluster, candidate.node)[0]
         # While another node of the pool is being repaired, this one only waits for its turn.
         is_long_blocked = pool.name not in repairing_pools and cluster.snapshot.now - problem.due_at >= _WARN_AFTER
-        if not is_long_blocked and pool.name not in tripped_pools:
-            continue
-
-        warned_pools.add(pool.name)
-        message = f"node {candidate.node.name} {problem}, but {blocked.message}"
-        if blocked.kind in {BlockerKind.TOO_MANY_UNHEALTHY, BlockerKind.POOL_BUDGET}:
-            message += f"; to replace it anyway: {delete_node_command('nodeclaim', candidate.claim.name)}"
-        yield Notice("NodePool", pool.name, Reason("NodeRepairBlocked", message), uid=pool.meta.uid)
+        if is_long_blocked or pool.name in tripped_pools:
+            warned_pools.add(pool.name)
+            message = f"node {candidate.node.name} {problem}, but {blocked.message}"
+            if blocked.kind in {BlockerKind.TOO_MANY_UNHEALTHY, BlockerKind.POOL_BUDGET}:
+                message += f"; to replace it anyway: {delete_node_command('nodeclaim', candidate.claim.name)}"
+            yield Notice("NodePool", pool.name, Reason("NodeRepairBlocked", message), uid=pool.meta.uid)
 
 
 def _is_reported_elsewhere(plan: DisruptionPlanBuilder, candidate: Candidate, blocked: BlockedNode) -> bool:
@@ -235,9 +231,8 @@ def _disabled_repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
             f"{subject} not ready, and repair is disabled in Joinery's settings "
             "(repair, repairIgnoredConditions); to replace a node, delete its NodeClaim"
         )
-        yield Notice(
-            "NodePool", pool_name, Reason("NodeRepairBlocked", message), uid=cluster.pools_by_name[pool_name].meta.uid
-        )
+        pool = cluster.pools_by_name[pool_name]
+        yield Notice("NodePool", pool_name, Reason("NodeRepairBlocked", message), uid=pool.meta.uid)
 
 
 def _hidden_problem_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
