@@ -5,7 +5,7 @@ A *gang* is a group of pods that must start together. It is *complete* if at lea
 (``Gang.claims``). A gang without nodes is *overtaking* if it would take capacity that a contested partial gang needs.
 By *rank*, partial gangs come first, then higher priorities, then smaller gangs.
 
-``ReasonsByGang`` has (NodePool name, reason) pairs, with "" for a reason that concerns no pool.
+Afterwards, ``retries`` tries up to ``MAX_RETRIES`` of the contested gangs that were left out, one by one and by rank.
 """
 
 from collections.abc import Iterable, Sequence
@@ -23,6 +23,7 @@ from agent.core.provisioning.gang_scheduling.retries import MAX_RETRIES
 from agent.core.provisioning.pod_priority import schedule_by_priority
 from agent.core.scheduling.gangs import Gang
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
+from agent.model.names import PodKey
 from agent.model.reasons import Reason
 from agent.model.resources import Resources
 
@@ -55,33 +56,30 @@ def _gangs_that_must_wait(gangs: Sequence[Gang], result: SchedulingResult) -> Re
 
 
 def _find_overtaking_gangs(gangs: Iterable[Gang], incomplete: ReasonsByGang, result: SchedulingResult) -> ReasonsByGang:
-    """Return the gangs without nodes that would take capacity from a contested gang that has some of its nodes.
-
-    They must wait, and each is returned with the reason.
-    """
+    """Return the gangs without nodes that would take capacity from a contested partial gang, with that as reason."""
     partial_gangs = [gang for gang, reasons in incomplete.items() if gang.claims and is_contested(reasons)]
     if not partial_gangs:
         return {}
+    competing_pods = _pods_competing_with(partial_gangs, result)
 
-    # A pod competes with the partial gangs if it gets a new node, or one of theirs.
-    partial_gang_nodes: set[str] = set()
-    for gang in partial_gangs:
-        for claim in gang.claims:
-            partial_gang_nodes.update(name for name in (claim.name, claim.node_name) if name)
-    competing_pods = {
-        placement.pod
-        for placement in result.placements
-        if placement.launch is not None or (placement.node or placement.claim) in partial_gang_nodes
-    }
-
+    # The message names one partial gang as an example. Being contested, it has one of ``CONTESTED_CODES``.
     first_gang = partial_gangs[0]
     code = next(reason.code for _, reason in incomplete[first_gang] if reason.code in CONTESTED_CODES)
     message = (
         f"new nodes go first to gang {first_gang.name} (pods that must start together), which already has some of the "
         "nodes that it needs"
     )
-    reasons = (("", Reason(code, message)),)
+    reasons = (("", Reason(code, message)),)  # "" in place of a NodePool's name, because it concerns no pool
     return {gang: reasons for gang in gangs if not gang.claims and gang.count_placed(competing_pods) > 0}
+
+
+def _pods_competing_with(gangs: Iterable[Gang], result: SchedulingResult) -> set[PodKey]:
+    """Return the pods that get a new node, or a node of one of these gangs."""
+    gang_nodes: set[str] = set()
+    for gang in gangs:
+        for claim in gang.claims:
+            gang_nodes.update(name for name in (claim.name, claim.node_name) if name)
+    return {p.pod for p in result.placements if p.launch is not None or (p.node or p.claim) in gang_nodes}
 
 
 def _estimate_fitting_gangs(waiting: ReasonsByGang, result: SchedulingResult) -> set[Gang]:
@@ -98,8 +96,8 @@ def _estimate_fitting_gangs(waiting: ReasonsByGang, result: SchedulingResult) ->
         kept_count = int(len(fitting) * _SHARE_KEPT_UNDER_RATE_LIMIT)  # a single gang is left to ``retries``
         return set(fitting[:kept_count])
 
-    # Suppose that gangs which can never fit rank before a small one. Behind two of them, it gets a retry of its own.
-    # But ten would use up the ``MAX_RETRIES`` in every decision, so then they must not block it here.
+    # An oversized gang holds up those of lower rank, which then depend on a retry. If there are too few retries for
+    # all gangs, those might never get one, so the oversized gangs are skipped.
     if len(gangs) > MAX_RETRIES:
         gangs = [gang for gang in gangs if _total_requests(gang).fits_in(capacity)]
     return set(_first_gangs_that_fit(gangs, capacity))
