@@ -63,7 +63,7 @@ class _VoluntarySearch(NamedTuple):
 
     def select_other_or_fewer(self, unblocked: Sequence[Candidate]) -> Selection:
         """Try one set of nodes together, and then a few nodes alone, until some can be replaced."""
-        viable, blockers = self._screen(unblocked)
+        viable, blockers = self._screen(unblocked)  # a node can be viable, and yet have been stuck among all others
         stuck_last = sorted(viable, key=lambda c: c.claim.name in blockers)
         together = self.plan.budgets.select_within_budgets(stuck_last, self.reason)
         if not together:
@@ -72,16 +72,18 @@ class _VoluntarySearch(NamedTuple):
         attempt = self._shrink_until_replaceable(together)
         if attempt.chosen:
             return _with_blockers_of_others(attempt, blockers)
-        blockers |= attempt.blockers
-
-        # The set's first node is skipped: halving ends with it alone. If it was dropped earlier, it is skipped too.
+        # The set's first node has had its try: shrinking drops it only once it is stuck alone, or while others are not.
         others = [c for c in viable if c is not together[0] and self._has_budget(c)]
-        for candidate in _worth_trying_alone(others):
+        return self._select_one(others, blockers | attempt.blockers)
+
+    def _select_one(self, nodes: Sequence[Candidate], blockers: dict[ClaimName, DisruptionBlocker]) -> Selection:
+        """Try a few of the nodes alone, and choose the first that can be replaced. ``blockers`` are those so far."""
+        for candidate in _worth_trying_alone(nodes):
             attempt = self._shrink_until_replaceable([candidate])
             if attempt.chosen:
                 return _with_blockers_of_others(attempt, blockers)
-            blockers |= attempt.blockers
-        not_tried = {c.claim.name: _not_tried_blocker(c) for c in others if c.claim.name not in blockers}
+            blockers = blockers | attempt.blockers
+        not_tried = {c.claim.name: _not_tried_blocker(c) for c in nodes if c.claim.name not in blockers}
         return Selection([], self.plan.empty_simulation(), blockers | not_tried)
 
     def _screen(self, nodes: Sequence[Candidate]) -> tuple[list[Candidate], dict[ClaimName, DisruptionBlocker]]:
@@ -99,7 +101,7 @@ class _VoluntarySearch(NamedTuple):
     def _shrink_until_replaceable(self, nodes: list[Candidate]) -> Selection:
         """Drop the stuck nodes, or the second half if all are stuck, until the rest can be replaced.
 
-        If even the last node is stuck, none is chosen, and the blockers are those of that last simulation.
+        Each round drops a node. If even the last is stuck, none is chosen, and only its blocker is returned.
         """
         while True:
             simulation = self.plan.simulate(nodes, self.reason, excluded_targets=self.excluded_targets)
@@ -120,9 +122,8 @@ def _with_blockers_of_others(selection: Selection, blockers: Mapping[ClaimName, 
 
 
 def _worth_trying_alone(nodes: Iterable[Candidate]) -> list[Candidate]:
-    """Return the few nodes with the smallest pod requests, which are the most likely to be replaceable."""
-    smallest_requests_first = sorted(nodes, key=lambda c: c.disturbance)
-    return smallest_requests_first[:_MAX_SINGLE_NODE_TRIES]
+    """Return the few nodes most likely to be replaceable. ``disturbance`` puts the smallest pod requests first."""
+    return sorted(nodes, key=lambda c: c.disturbance)[:_MAX_SINGLE_NODE_TRIES]
 
 
 def _not_tried_blocker(candidate: Candidate) -> DisruptionBlocker:
@@ -148,6 +149,7 @@ def select_forceful(
         return together
 
     # Nodes that compete for the capacity under a limit can all get stuck, although one alone would fit.
+    # The nodes of a gang (pods that must run together) are never disrupted alone.
     for candidate in _worth_trying_alone(c for c in unblocked if not c.gangs):
         alone = _drop_waiting_nodes(cluster, simulate, [candidate], {})
         if alone.chosen:
@@ -163,7 +165,7 @@ def _drop_waiting_nodes(
 ) -> Selection:
     """Drop the nodes in ``new_blockers``, then those that cannot be replaced, each with the rest of its gang.
 
-    The remaining nodes are simulated again after each drop, until none has to wait.
+    The rest is simulated again until none has to wait. Only a simulated node can be stuck, so each repeat drops one.
     """
     all_blockers: dict[ClaimName, DisruptionBlocker] = {}
     while True:
