@@ -33,10 +33,10 @@ class NodeBeingFilled(msgspec.Struct):
 
     problem: PackingProblem
     offering_bit: int | None
-    """The offering that was chosen in advance, or None."""
+    """The position in a mask of the offering that was chosen in advance, or None."""
     free: ResourceVector
-    """The capacity that is left. It is unlimited if no offering was chosen."""
-    units_by_demand: dict[int, int] = {}
+    """What is left of each of ``problem.offerings.resources``. It is unlimited if no offering was chosen."""
+    units_by_demand: dict[int, int] = {}  # msgspec gives each instance its own empty dict or set
     used: ResourceVector = ()
     allowed_mask: OfferingMask = ALL_OFFERINGS
     """The offerings whose labels and taints suit all its pods. They may be too small."""
@@ -69,18 +69,17 @@ class NodeBeingFilled(msgspec.Struct):
         demand = problem.demands[demand_index]
         is_empty = not self.units_by_demand
 
-        # Do the labels and taints allow the pods?
+        # Which offerings have labels and taints that suit both the node's pods and the new ones?
         allowed_mask = self.allowed_mask & demand.mask
         if is_empty:
             requirements = demand.requirements  # nothing to combine, and ``demand.mask`` already meets them
         else:
             requirements, requirements_mask = problem.combine_requirements(self.requirements, demand.requirements)
             allowed_mask &= requirements_mask
-        if self.offering_bit is None:
-            possible_mask = self._mask_fitting_with(demand, 1)
-        else:
-            possible_mask = 1 << self.offering_bit
-        if not allowed_mask & possible_mask:
+
+        # Can the node still become one of the allowed offerings, if it takes one more unit?
+        reachable_mask = self._mask_fitting_with(demand, 1) if self.offering_bit is None else 1 << self.offering_bit
+        if not allowed_mask & reachable_mask:
             return 0
 
         # How many units do the resources and the host rules allow?
@@ -94,7 +93,7 @@ class NodeBeingFilled(msgspec.Struct):
             if not units:
                 self.rejected_host_rules.add(problem.host_rule_numbers[demand_index])
 
-        # ``free`` ensures only that a chosen offering fits. Without one, or with minValues, count the offerings left.
+        # How many units leave enough offerings? With a chosen offering and no minValues, ``free`` has settled that.
         first_pod_mask = self.first_pod_mask
         if is_empty:
             first_pod_mask = allowed_mask & problem.offerings.mask_fitting(demand.requests)
@@ -103,12 +102,12 @@ class NodeBeingFilled(msgspec.Struct):
         if units <= 0:
             return 0
 
-        # The pods are accepted.
+        # Accept the units. Only from here on do the node's pods, masks and resources change.
         self.allowed_mask = allowed_mask
         self.first_pod_mask = first_pod_mask
         self.requirements = requirements
         self.units_by_demand[demand_index] = self.units_by_demand.get(demand_index, 0) + units
-        requests = demand.requests if units == 1 else tuple([amount * units for amount in demand.requests])
+        requests = demand.requests if units == 1 else tuple([amount * units for amount in demand.requests])  # for speed
         self.free = tuple(map(sub, self.free, requests))
         self.used = tuple(map(add, self.used, requests))
         if demand.host_rule is not NO_HOST_RULE:
