@@ -74,7 +74,7 @@ def _empty_nodes(plan: DisruptionPlanBuilder) -> set[str]:
 
 def _headroom_nodes(plan: DisruptionPlanBuilder) -> set[str]:
     """Return the names of the nodes that provide headroom, and either are empty or could attract an evicted pod."""
-    moving_pods = pods_yet_to_move(plan.cluster)
+    moving_pods = pods_yet_to_move(plan.cluster)  # by earlier disruptions, whereas `plan.actions` begin new ones
     are_pods_moving = bool(moving_pods or plan.actions)
     # The capacity for a pod that runs out of memory elsewhere counts as headroom, but that pod must be able to use it.
     out_of_memory_pods = {pod.key for pod in crowded_out_pods_to_plan(plan.cluster)}
@@ -93,7 +93,8 @@ def _headroom_nodes(plan: DisruptionPlanBuilder) -> set[str]:
 def _outdated_nodes(plan: DisruptionPlanBuilder) -> set[str]:
     """Return the names of the drifted and expiring nodes that only wait for their turn. Empty unless pods move."""
     cluster = plan.cluster
-    if not plan.actions and not pods_yet_to_move(cluster):
+    are_pods_moving = bool(plan.actions or pods_yet_to_move(cluster))
+    if not are_pods_moving:
         return set()
     node_names: set[str] = set()
     # `plan.candidates` would not do, because it lacks the nodes that are about to receive pods.
@@ -125,21 +126,21 @@ def _nodes_to_exclude_from_load_balancers(
     cluster = plan.cluster
     now = cluster.snapshot.now
     lead_time = timedelta(seconds=cluster.snapshot.settings.load_balancer_seconds)
-    # Grows with each exclusion, so that two nodes cannot each count on the other to remain a target.
+    # The disrupted nodes and those excluded so far, so that two nodes cannot each count on the other to stay a target.
     departing_targets = set(plan.disrupted)
     exclusion_times: list[datetime] = []
     for candidate in plan.candidates:
-        if candidate.node.name not in empty_nodes or not is_load_balancer_target(
-            cluster, candidate.claim, candidate.node
-        ):
+        node = candidate.node
+        if node.name not in empty_nodes or not is_load_balancer_target(cluster, candidate.claim, node):
             continue
         blocker_ends = [blocker.until for blocker in find_blockers(cluster, candidate, EmptinessMethod.reason)]
         is_blocked_indefinitely = None in blocker_ends
-        if is_blocked_indefinitely or why_last_target(cluster, candidate.node, departing_targets):
+        if is_blocked_indefinitely or why_last_target(cluster, node, departing_targets):
             continue
         removable_at = max((end for end in blocker_ends if end is not None), default=now)
         exclude_at = removable_at - lead_time
         exclusion_times.append(exclude_at)
         if exclude_at <= now:
-            departing_targets.add(candidate.node.name)
-    return departing_targets & empty_nodes, exclusion_times
+            departing_targets.add(node.name)
+    excluded_nodes = departing_targets & empty_nodes  # without the disrupted nodes, which are never in `empty_nodes`
+    return excluded_nodes, exclusion_times
