@@ -14,24 +14,11 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.core.state.data_records import (
-    Record,
-    RecordKind,
-    directory_record,
-    parse_record,
-    recorded_data,
-)
+from agent.core.state.data_records import Record, RecordKind, directory_record, parse_record, recorded_data
 from agent.core.state.disposable_annotations import DataOwner, DisposableAnnotations
-from agent.core.state.host_path_directories import (
-    has_host_path_data,
-    is_directory_disposable,
-    should_record_directory,
-)
+from agent.core.state.host_path_directories import has_host_path_data, is_directory_disposable, should_record_directory
 from agent.core.state.local_data.from_volumes import UnlocatedVolumes
-from agent.core.state.local_volumes import (
-    LocalVolume,
-    describe_storage_replicas,
-)
+from agent.core.state.local_volumes import LocalVolume, describe_storage_replicas
 from agent.model import names
 from agent.model.commands import annotate
 from agent.model.kubernetes import Node, NodeClaim, Pod
@@ -49,7 +36,7 @@ class _Directory(NamedTuple):
     path: str
 
 
-def _any_workload_in(namespace: str) -> DataOwner:
+def _namespace_only(namespace: str) -> DataOwner:
     return DataOwner(namespace, kind="", name="")
 
 
@@ -57,9 +44,9 @@ class DirectoryUsage:
     """What the existing pods show about hostPath directories. Records are checked against this."""
 
     def __init__(self, pods: Iterable[Pod], marks: DisposableAnnotations) -> None:
-        self._superseded: set[_Directory] = set()
-        self._mounted: set[_Directory] = set()
-        self._paths_by_owner: defaultdict[DataOwner, set[str]] = defaultdict(set)
+        self._superseded: set[_Directory] = set()  # a pod has a newer record for these, or declares them disposable
+        self._mounted: set[_Directory] = set()  # an unfinished pod writes to these; the writer is only its namespace
+        self._paths_by_owner: defaultdict[DataOwner, set[str]] = defaultdict(set)  # hostPath and emptyDir, on all nodes
         for pod in pods:
             # The directories of DaemonSet pods and the like serve only their node, and are never recorded.
             if (pod.host_folder or pod.empty_dir) and not pod.is_tied_to_node:
@@ -73,13 +60,13 @@ class DirectoryUsage:
             return
 
         self._paths_by_owner[owner].add(pod.host_folder)
-        of_any_workload = _Directory(pod.node_name, _any_workload_in(pod.meta.namespace), pod.host_folder)
+        of_namespace = _Directory(pod.node_name, _namespace_only(pod.meta.namespace), pod.host_folder)
         if not pod.is_finished:
-            self._mounted.add(of_any_workload)
+            self._mounted.add(of_namespace)
         if _supersedes_old_record(pod, marks):
-            # A pod speaks only for its own workload, and for the records of earlier releases, which name no workload.
+            # A pod speaks only for its own workload, and for the records of earlier releases, which name a namespace.
             self._superseded.add(_Directory(pod.node_name, owner, pod.host_folder))
-            self._superseded.add(of_any_workload)
+            self._superseded.add(of_namespace)
 
     def supersedes(self, record: Record, node: Node) -> bool:
         """Return whether an existing pod replaces or ends the record."""
@@ -87,7 +74,7 @@ class DirectoryUsage:
 
     def is_mounted(self, record: Record, node: Node) -> bool:
         """Return whether an unfinished pod of the record's namespace writes to its directory."""
-        return _Directory(node.name, _any_workload_in(record.owner.namespace), record.directory) in self._mounted
+        return _Directory(node.name, _namespace_only(record.owner.namespace), record.directory) in self._mounted
 
     def owner_has_other_data(self, record: Record) -> bool:
         """Return whether the record's workload now keeps data in another hostPath directory or emptyDir."""
@@ -130,7 +117,7 @@ def _with_writers_capped(records: Iterable[Record]) -> Iterator[Record]:
     named_writer_counts: Counter[str] = Counter()
     for record in records:
         unnamed_text = directory_record(record.owner._replace(name=""), record.directory)
-        if record.owner.name:  # only directory records name a workload, so the other kinds are never capped
+        if record.owner.name:  # of the known kinds, only directory records have one, so the others stay at 0
             named_writer_counts[unnamed_text] += 1
         is_over_cap = named_writer_counts[unnamed_text] > _MAX_NAMED_WRITERS
         yield parse_record(unnamed_text) if is_over_cap else record
