@@ -1,7 +1,10 @@
 """Runs the search of ``core.consolidation`` on the plan so far, or checks the result of an earlier, background search.
 
-A *command* is a set of nodes to remove, with their replacement. ``excluded_targets`` and ``removed_soon`` hold the
-names of Nodes and NodeClaims that must take no pods.
+A *command* is a set of nodes to remove, with their replacement. ``run_search`` finds one, usually in the background,
+and ``revalidate_background_command`` *validates* it in a later cycle. The search knows nothing of the plan, so it gets
+two callbacks: one simulates a replacement, and one predicts the validation, so that no doomed command is proposed.
+
+``excluded_targets`` and ``removed_soon`` hold the names of Nodes and NodeClaims that must take no pods.
 """
 
 from collections.abc import Collection, Sequence
@@ -52,6 +55,7 @@ def run_search(
     first_result = first_search.find_command()
     if isinstance(first_result, ConsolidationCommand):
         return SearchOutcome(first_result)
+    # ``first_result`` is a ``NothingFound``, which names the nodes that failed validation or the CPU credit check.
     command = _retry_without_rejected(plan, candidates, first_result.rejected_claims, excluded_targets)
     if command is not None:
         return SearchOutcome(command)
@@ -119,7 +123,7 @@ def _search_input(
     for candidate in candidates:
         movable_pods.update(pod.key for pod in candidate.pods)
     inputs = msgspec.structs.replace(inputs, pods=tuple(pod for pod in inputs.pods if pod.key in movable_pods))
-    return SearchInput(plan.cluster, with_assumed_memory(inputs), candidates)
+    return SearchInput(plan.cluster, with_assumed_memory(inputs), candidates)  # for pods that request no memory
 
 
 def _create_search(
@@ -150,7 +154,7 @@ def _cheaper_replacement(
     replacement = simulation.replacement
     old_price = sum(c.price for c in nodes)
     new_launches = with_cheaper_fallbacks(replacement.launches, plan.cluster.snapshot.instance_types, old_price)
-    if new_launches is None:
+    if new_launches is None:  # a launch has too few types left
         price = format_price_per_hour(replacement.price)
         message = f"the nodes that can be launched for the pods now would cost {price}"
         return Objection(ObjectionCause.NO_REPLACEMENT, message)
