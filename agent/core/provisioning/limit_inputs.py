@@ -39,7 +39,8 @@ def recent_launch_times(snapshot: Snapshot) -> tuple[datetime, ...]:
                 being_written.append(created_at)
 
     from_process = [time for time in snapshot.in_process_state.launch_times if now - time < LAUNCH_RATE_WINDOW]
-    return tuple(max(from_process + being_written, from_claims, key=len))
+    launch_times = max(from_process + being_written, from_claims, key=len)
+    return tuple(launch_times)
 
 
 def stand_in_claims(cluster: ClusterState) -> Iterator[NodeClaim]:
