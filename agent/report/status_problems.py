@@ -96,7 +96,7 @@ def _is_awaiting_permissions(status: StatusDocument) -> bool:
 
 def find_stalled_daemon_problem(daemon: DaemonStatus) -> Problem | None:
     """Return the problem that the daemon is stuck or lacks the data for a decision; None if it is making decisions."""
-    consequence = "it does not launch or remove nodes"
+    consequence = "Joinery launches and removes no nodes meanwhile"
     if daemon.stuck:
         code = "LoopStuck"
         title = f"the daemon is stuck: {daemon.stuck}"
@@ -237,7 +237,8 @@ def group_name(pods: list[PendingPod]) -> str:
 def _pause_problems(status: StatusDocument) -> Iterator[Problem]:
     if status.paused:
         title = "paused: no more nodes are launched or disrupted until joinery resume"
-        yield Problem("Cluster", status.cluster, "Paused", f"{title}; to continue: `joinery resume`", title=title)
+        message = "Joinery is paused, so it launches and disrupts no more nodes; to continue: `joinery resume`"
+        yield Problem("Cluster", status.cluster, "Paused", message, title=title)
 
 
 def _unreadable_source_problems(status: StatusDocument) -> Iterator[Problem]:
@@ -269,8 +270,9 @@ def _unschedulable_pod_problems(status: StatusDocument, reported: Iterable[Probl
 
     for (workload, _, _), pods in groups.items():
         first = pods[0]
+        others = f" and {pluralize(len(pods) - 1, 'other pod')}" if len(pods) > 1 else ""
         message = (
-            f"pod {group_name(pods)} cannot get a node: {first.message}; "
+            f"pod {first.name}{others} cannot get a node: {first.message}; "
             f"see: `joinery explain pod/{shell_quote(first.name)}`"
         )
         yield Problem("Workload", workload, "PodsRefused", message, title=title)

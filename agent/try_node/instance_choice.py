@@ -81,4 +81,4 @@ def _explain_no_capacity(pool: NodePool, capacity_errors: Sequence[CapacityError
         return f"the capacity reservations of NodePool {pool.name} are full"
     summary = f"EC2 has recently rejected every launch that NodePool {pool.name} allows"
     detail = latest.message or latest.code or "no capacity"
-    return f"{summary} ({detail}); try again after {latest.until:%H:%M:%S} UTC"
+    return f"{summary} (last error: {detail}); try again after {latest.until:%H:%M:%S} UTC"

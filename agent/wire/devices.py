@@ -219,7 +219,10 @@ def parse_overlay_devices(text: str, driver: str) -> tuple[Device, ...]:
         for counter in device.counters:
             if (counter.counter_set, counter.name) not in totals:
                 short_name = counter.name.partition("/")[2]  # without the driver's domain
-                raise WireDecodeError(f"sharedCounters has no set {counter.counter_set} with a counter {short_name}")
+                raise WireDecodeError(
+                    f"a device uses counter '{short_name}' of counter set '{counter.counter_set}', which "
+                    "sharedCounters does not define; add the counter there, or correct the name"
+                )
     return tuple(device.with_totals(totals, driver) for device in devices)
 
 
@@ -363,7 +366,10 @@ class _Request(msgspec.Struct, rename="camel"):
         if self.exactly is not None:
             return (self.exactly,)
         if not self.first_available:
-            raise WireDecodeError(f"request {self.name} needs exactly or firstAvailable, as in {API_VERSION}")
+            raise WireDecodeError(
+                f"device request '{self.name}' must set either the field 'exactly' or the field 'firstAvailable' "
+                f"({API_VERSION} format)"
+            )
         return self.first_available
 
 

@@ -1,5 +1,6 @@
 """Container messages never leave the cluster. In these tests, a marker stands for a password in them."""
 
+import re
 from pathlib import Path
 
 import msgspec
@@ -80,7 +81,7 @@ def test_no_http_route_record_or_chat_post_contains_container_messages(tmp_path:
         story.reporting.record_costs()
         story.reporting.record_demand()
 
-        assert "kubelet says of default/web" in "".join(chat.lines)
+        assert re.search(r"[Pp]od default/web\S* (fails with|is stuck in) “", "".join(chat.lines))
         routes = [page().body for path, page in story.reporting.pages().items() if path != "/catalogue"]
         records = [file.read_bytes() for file in tmp_path.iterdir() if file.is_file()]
         assert records

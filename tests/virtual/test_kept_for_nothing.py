@@ -71,7 +71,10 @@ def test_repair_is_announced_only_if_disruption_budgets_allow_it(team, budget, i
 
     first = team.chat.lines[0]
     assert (
-        (node not in team.nodes()) == ("repair is due" in first) == ("allows no disruption" not in first) == is_repaired
+        (node not in team.nodes())
+        == ("is due to replace it" in first)
+        == ("allows no disruption" not in first)
+        == is_repaired
     )
 
 
@@ -85,7 +88,7 @@ def test_repair_is_not_announced_if_the_circuit_breaker_will_block_it(team):
 
     [message] = team.chat.lines
     assert "none is replaced" in message.lower()
-    assert "repair is due" not in message
+    assert "is due to replace it" not in message
 
 
 @pytest.mark.parametrize("kind", ["Deployment", "StatefulSet"])

@@ -88,7 +88,7 @@ def test_a_limit_that_is_in_the_way_is_still_named():
         cluster.world.cloud.capacity.clear()
         cluster.world.pool(limits={"cpu": 1})
         cluster.run(8 * MINUTE)
-        assert "too small even for m5.large" in " ".join(cluster.chat.lines)
+        assert "smallest suitable instance type (m5.large) would exceed it" in " ".join(cluster.chat.lines)
 
 
 @pytest.mark.parametrize("is_target", [True, False])

@@ -249,7 +249,7 @@ def test_a_protected_container_is_not_moved_and_gets_no_node():
         cluster.run(30 * MINUTE)
         assert (launches(cluster), cluster.evictions(0)) == (1, [])
         said = [one.message for one in cluster.world.processes[-1].status().trouble]
-        assert any("is not rescheduled: an annotation or a PodDisruptionBudget protects it" in one for one in said)
+        assert any("to another node, because an annotation or a PodDisruptionBudget protects it" in one for one in said)
 
 
 def test_no_container_is_moved_off_a_node_that_must_not_be_disrupted():

@@ -39,9 +39,7 @@ ONE_WORKER: Final = "no second worker runs pods behind Services"
 """The blocker if ``has_two_serving_workers`` is false."""
 
 _MESSAGE_BY_CAUSE: Final = {
-    DowntimeCause.NOT_A_DEPLOYMENT: (
-        "they do not belong to a Deployment, and only a Deployment can start a new pod before an old one stops"
-    ),
+    DowntimeCause.NOT_A_DEPLOYMENT: "it can move only the pods of a Deployment without downtime",
     DowntimeCause.HAND_OVER_OFF: "the setting handOver, which lets it move a pod without downtime, is off",
     DowntimeCause.HAND_OVER_OFF_WITH_DATA: "the setting handOver, which lets it move a pod without downtime, is off",
     DowntimeCause.HAND_OVER_SECONDS_ZERO: "the setting handOverSeconds is 0",

@@ -72,8 +72,8 @@ def explain_pool_limit(
         else ""
     )
     message = (
-        f"NodePool {pool.name} uses {used_text} of its {name} limit of {limit}{remark}, and the remainder is too "
-        f"small even for {smallest_type.name}; raise spec.limits or remove nodes"
+        f"NodePool {pool.name} uses {used_text} of its {name} limit of {limit}{remark}, so even the smallest "
+        f"suitable instance type ({smallest_type.name}) would exceed it; raise spec.limits or remove nodes"
     )
     all_limits = ", ".join(f"{key}: {format_amount(key, amount)}" for key, amount in sorted(limits.items()))
     return Reason("LimitExceeded", message, brief=f"NodePool {pool.name} is at its limit ({all_limits})")

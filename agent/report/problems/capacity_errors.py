@@ -67,7 +67,10 @@ def find_capacity_problems(cluster: ClusterState, plan: Plan) -> Iterator[Proble
         # An error is remembered for some minutes, but needs no action once it affects nothing.
         is_over = not _still_affects_pool(cluster, plan, error)
         verb = "recently rejected" if is_over else "keeps rejecting"
-        message = f"EC2 {verb} launches of NodePool {pool_name}: {error.message}; see: `joinery check`"
+        message = (
+            f"EC2 {verb} launches of NodePool {pool_name}: {error.message}; to test the permissions and settings "
+            "that a launch needs: `joinery check`"
+        )
         yield msgspec.structs.replace(launch_rejected_problem("NodePool", pool_name, message), handled=is_over)
 
     for error in errors:

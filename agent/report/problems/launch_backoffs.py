@@ -70,15 +70,13 @@ def _backoff_subject(backoff: Backoff) -> tuple[str, str]:
 
 def _failed_launches_problem(plan: Plan, backoff: Backoff, cause: Reason) -> Problem:
     kind, name = _backoff_subject(backoff)
-    nodes = f"{backoff.tries} nodes in a row" if backoff.tries > 1 else "a node"
+    nodes = f"the last {backoff.tries} nodes" if backoff.tries > 1 else "the last node"
+    because = "most recently because" if backoff.tries > 1 else "because"
     if backoff.until > plan.now:
-        outlook = f"the next node is launched at {backoff.until:%H:%M} UTC, or as soon as you run: `joinery resume`"
+        outlook = f"Joinery tries another node at {backoff.until:%H:%M} UTC; to retry now: `joinery resume`"
     else:
-        outlook = "another node is being tried"
-    message = (
-        f"{nodes} for {kind} {name} terminated early or could not run pods as planned, most recently because {cause}; "
-        f"{outlook}"
-    )
+        outlook = "Joinery is trying another node"
+    message = f"{nodes} launched for {kind} {name} failed, {because} {cause}; {outlook}"
     problem = titled_problem(kind, name, "BackOff", message, new_nodes_topic(backoff.pool))
     if cause.code == INTERRUPTED:
         return msgspec.structs.replace(problem, title=f"EC2 keeps reclaiming the nodes for {kind} {name}")

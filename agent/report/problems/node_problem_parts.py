@@ -49,7 +49,7 @@ def describe_failing_daemonset(cluster: ClusterState, node: Node) -> str:
         # With this timeout, a pod that is only slow to start never counts as failing.
         if error := describe_pod_failure(pod, cluster.snapshot.now, timedelta.max):
             daemonset = f"{pod.meta.namespace}/{daemonset_name(cluster, pod)}"
-            return f"; the pod of DaemonSet {daemonset} fails there with {quote_output(error)}"
+            return f"; a possible cause is that DaemonSet {daemonset} fails there with {quote_output(error)}"
     return ""
 
 

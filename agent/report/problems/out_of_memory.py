@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from agent.core.draining.crowded_out.detection import replaces_failed_pod, why_not_movable
-from agent.core.draining.memory_leaks import LEAK_FIX, describe_leak, find_leaks
+from agent.core.draining.memory_leaks import find_leaks
 from agent.core.forecast.low_memory_requests import LowRequest, find_low_requests
 from agent.core.memory_usage.leaks import find_fixed_leaks
 from agent.core.memory_usage.safety_margin import MIB, recommend_request_mib
@@ -88,8 +88,8 @@ def find_out_of_memory_problems(cluster: ClusterState, plan: Plan) -> Iterator[P
         parts.append("to see all workloads that use more than they request: `joinery workloads`")
     else:
         parts.append(
-            f"the usage of {latest.workload_key or latest.pod} was not measured, so give it a memory request that "
-            "covers its usage; to see what pods use now: `joinery workloads`"
+            f"set or raise the memory request of {latest.workload_key or latest.pod}; Joinery has no measurement from "
+            "which to suggest a value; to see what pods use now: `joinery workloads`"
         )
 
     node_names = {victim.node for victim in victims}
@@ -108,12 +108,10 @@ def find_out_of_memory_problems(cluster: ClusterState, plan: Plan) -> Iterator[P
 
 def _describe_victims(snapshot: Snapshot, victims: Sequence[KubeletEviction]) -> str:
     latest = victims[-1]
-    event = "the kernel killed a container of" if latest.message == OOM_KILLED else "the kubelet evicted"
-    text = f"at {format_clock_time(latest.at, snapshot.now)} UTC, {event} pod {latest.pod}"
+    event = "the kernel OOM-killed a container of" if latest.message == OOM_KILLED else "the kubelet evicted"
+    text = f"{event} pod {latest.pod} at {format_clock_time(latest.at, snapshot.now)} UTC"
     if len(victims) > 1:
-        text += (
-            f", after {pluralize(len(victims) - 1, 'other pod')} since {format_clock_time(victims[0].at, snapshot.now)}"
-        )
+        text += f" ({len(victims)} pods affected since {format_clock_time(victims[0].at, snapshot.now)} UTC)"
     return text
 
 
@@ -193,13 +191,16 @@ def _request_advice(culprit: _PodMemory, recommendation: LowRequest | None) -> s
         advised_mib = recommendation.advised_mib
     elif culprit.workload.startswith("DaemonSet ") and not culprit.limit_bytes:
         return (
-            f"a pod of {culprit.workload} used {used_mib}Mi and requests {request}; set a memory limit rather than "
-            "raising the request, because a DaemonSet's request reserves that memory on every node"
+            f"a pod of {culprit.workload} used {used_mib}Mi and requests {request}; set a memory limit on the "
+            "DaemonSet, because a higher request would reserve that memory on every node"
         )
-    or_more = "" if culprit.is_exact else " or more, since usage may have grown after the last measurement"
+    if not culprit.is_exact:
+        remark = " or more, since usage may have grown after the last measurement"
+    else:
+        remark = " (usage plus headroom)" if advised_mib > used_mib else ""
     return (
         f"a pod of {culprit.workload} used {used_mib}Mi and requests {request}, so set its memory request to "
-        f"{advised_mib}Mi{or_more}"
+        f"{advised_mib}Mi{remark}"
     )
 
 
@@ -215,7 +216,10 @@ def _leak_advice(culprit: _PodMemory, prices: Mapping[ClaimName, float]) -> str:
         more_than = "" if all(prices.values()) else "more than "
         per_month = per_hour * HOURS_PER_MONTH
         cost = f"the workload now costs {more_than}{usd(per_hour)} an hour, or ${per_month:,.0f} a month, for {nodes}"
-    return f"{describe_leak(culprit.workload)}; one of its pods used {culprit.used_bytes // MIB}Mi; {cost}; {LEAK_FIX}"
+    return (
+        f"{culprit.workload} keeps outgrowing its nodes (one pod used {culprit.used_bytes // MIB}Mi), so roll it back "
+        f"or set a memory limit, and a request too if it needs that much; {cost}"
+    )
 
 
 def _prices_of_nodes_for_leak(cluster: ClusterState, plan: Plan, workload: str) -> dict[ClaimName, float]:
@@ -257,7 +261,7 @@ def _describe_response(snapshot: Snapshot, plan: Plan, victim: KubeletEviction) 
         cluster = ClusterState.of(replace(snapshot, in_process_state=plan.in_process_state))
         for pod in cluster.pods_by_node.get(NodeName(victim.node), ()):
             if pod.key == victim.pod and (cause := why_not_movable(cluster, pod)):
-                yield f"pod {victim.pod} is not rescheduled: {cause}"
+                yield f"Joinery does not move pod {victim.pod} to another node, because {cause}"
 
 
 def _describe_reservation(plan: Plan, pod: Pod) -> str:

@@ -187,8 +187,10 @@ def _cause_and_advice(cluster: ClusterState, failing: _FailingPod) -> str:
     """Return the kubelet's error, the command that shows more, and the likely fix."""
     pod = failing.pod
     error = describe_pod_failure(pod, cluster.snapshot.now, SLOW_START_TIMEOUT)
-    cause = f"the kubelet says of {pod.key}: {quote_output(error)}"
-    if not has_kubelet_error(pod):
+    if has_kubelet_error(pod):
+        cause = f"pod {pod.key} fails with {quote_output(error)}"
+    else:
+        cause = f"pod {pod.key} is stuck in {quote_output(error)}"
         node = next(node for node in cluster.snapshot.nodes if node.name == failing.node_name)
         cause += describe_failing_daemonset(cluster, node)
 
@@ -201,7 +203,7 @@ def _cause_and_advice(cluster: ClusterState, failing: _FailingPod) -> str:
     if pod.waiting.startswith(_IMAGE_ERRORS) and not pod.crash:
         return f"{cause}; {how_to_inspect}; {_image_pull_advice(failing)}"
     if not failing.working_node:
-        return f"{cause}; {how_to_inspect}; to test what new nodes need: `joinery check`"
+        return f"{cause}; {how_to_inspect}; to check the prerequisites of new nodes: `joinery check`"
 
     cause += f"; the same pod works on node {failing.working_node}; {how_to_inspect}"
     pool_name = pool_name_of_node(cluster, failing.node_name)
@@ -225,5 +227,5 @@ def _image_pull_advice(failing: _FailingPod) -> str:
         return f"{cache_caveat}put the image in a registry, and remove imagePullPolicy: Never"
     return (
         f"{cache_caveat}check that the image still exists for this node's architecture, that the pull secret has not "
-        "expired, and that the node can reach the registry; to test what new nodes need: `joinery check`"
+        "expired, and that the node can reach the registry; to check the prerequisites of new nodes: `joinery check`"
     )

@@ -143,8 +143,8 @@ def _stuck_pods(cluster: ClusterState, node: Node, unready_for: timedelta) -> li
 
 def _state_and_advice(cluster: ClusterState, node: Node, stuck_pods: Sequence[Pod]) -> str:
     """Return how long the node has been unready, which pods are stuck on it, and what the user can do."""
-    cause = "its kubelet does not report" if node.ready == "Unknown" else "its kubelet reports an error"
-    state = f"the node has not been ready for {_format_unready_time(cluster, node)} ({cause})"
+    cause = "has stopped reporting" if node.ready == "Unknown" else "reports an error"
+    state = f"the kubelet on {node.name} {cause} (NotReady for {_format_unready_time(cluster, node)})"
     if stuck_pods:
         example = min(stuck_pods, key=lambda pod: (not pod.claims, pod.key))  # preferably one with a PVC
         and_more = f" and {len(stuck_pods) - 1} more" if len(stuck_pods) > 1 else ""
@@ -197,7 +197,9 @@ def _repair_outlook(cluster: ClusterState, claim: NodeClaim, node: Node) -> str:
     # Asks whether the pool's budgets would allow even a single disruption when the repair is due.
     allowed, budget = allowed_disruptions(pool, node_health.UNHEALTHY, max(due_at, now), total=1, used_count=0)
     if not allowed:
-        return f"the node is not repaired while {budget}"
+        return f"Joinery does not replace the node while {budget}"
     if circuit_breaker := cluster.once(tripped_circuit_breakers).get(pool.name):
         return circuit_breaker.message
-    return f"its repair is due at {format_clock_time(due_at, now)} UTC" if due_at > now else ""
+    if due_at <= now:
+        return ""
+    return f"unless the node recovers, Joinery is due to replace it at {format_clock_time(due_at, now)} UTC"

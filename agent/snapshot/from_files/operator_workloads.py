@@ -157,7 +157,9 @@ class _LeaderWorkerSet(msgspec.Struct):
 def _check_pod_count(count: int, path: str) -> None:
     """Raise ``WireDecodeError`` if the count is out of range."""
     if not 0 <= count <= MAX_REPLICAS:
-        raise WireDecodeError.at(path, f"must create 0..{MAX_REPLICAS} pods for a plan")
+        raise WireDecodeError.at(
+            path, f"must create between 0 and {MAX_REPLICAS} pods, the most that Joinery simulates"
+        )
 
 
 def _workload_spec(template: _Template, labels: Mapping[str, str], replicas: int) -> dict[str, Any]:

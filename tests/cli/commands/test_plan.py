@@ -431,7 +431,7 @@ def test_saved_snapshot_can_be_replanned_for_provisioning_or_disruption_only(tmp
         ),
         (
             "kind: Deployment\napiVersion: apps/v1\nmetadata: {name: a}\nspec: {replicas: 1000000000}",
-            "-: Deployment/a: spec.replicas: must be 0..100000 for a plan",
+            "-: Deployment/a: spec.replicas: must be between 0 and 100000, the most that Joinery simulates",
         ),
         (
             "kind: Deployment\napiVersion: apps/v1\nmetadata: {name: a}\nspec: {template: {spec: {containers: 3}}}",

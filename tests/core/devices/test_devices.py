@@ -319,7 +319,7 @@ def test_cel_selectors_support_kubernetes_functions(expression: str, expected: o
 def test_claim_in_older_api_format_is_an_error(tmp_path: Path) -> None:
     done = run("-f", written(tmp_path, "old.json", template("t", {"name": "gpu", "deviceClassName": NVIDIA})))
     assert done.exit_code == 1
-    assert "needs exactly or firstAvailable" in done.stderr
+    assert "must set either the field 'exactly' or the field 'firstAvailable'" in done.stderr
 
 
 def test_a_plan_without_claims_does_not_load_cel() -> None:

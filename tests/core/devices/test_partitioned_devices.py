@@ -85,7 +85,10 @@ def test_remainder_of_partly_allocated_gpu_is_used(tmp_path: Path, profile: str,
 @pytest.mark.parametrize(
     ("described", "fault"),
     [
-        ({"devices": partitioned("gpu", UNKNOWN)["devices"]}, "sharedCounters has no set gpu with a counter memory"),
+        (
+            {"devices": partitioned("gpu", UNKNOWN)["devices"]},
+            "counter 'memory' of counter set 'gpu', which sharedCounters does not define",
+        ),
         ({"devices": [{}] * 129}, "more than 128 devices"),
         ({"devices": {}}, "Expected `array | null`"),
     ],

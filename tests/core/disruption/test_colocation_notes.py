@@ -73,7 +73,7 @@ def test_status_shows_the_memory_taint():
             "the setting handOver, which lets it move a pod without downtime, is off",
             "deployment",
         ),
-        (stateful_set(), "they do not belong to a Deployment", "statefulset"),
+        (stateful_set(), "it can move only the pods of a Deployment", "statefulset"),
     ],
     ids=["one node", "handOver off", "StatefulSet"],
 )

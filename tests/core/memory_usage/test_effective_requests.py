@@ -345,4 +345,4 @@ def test_other_pod_is_blamed_if_the_oom_killed_pod_was_within_its_request():
 
 def test_message_says_so_if_the_memory_use_was_never_measured():
     (message,) = troubles(world(own(1, killed())))
-    assert "the usage of StatefulSet default/db was not measured" in message
+    assert "memory request of StatefulSet default/db; Joinery has no measurement" in message

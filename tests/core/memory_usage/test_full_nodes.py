@@ -124,7 +124,10 @@ def test_container_oom_killed_twice_counts_for_the_nodes_remaining_memory_and_ge
     (listed, _) = find_low_requests(replace(cluster, in_process_state=plan.in_process_state))
     assert listed.used_mib > 2700
     assert f"default/db used {listed.used_mib}Mi and requests none, so set its memory request to " in message(cluster)
-    assert f"request to {listed.advised_mib}Mi; Joinery reserves capacity for pod default/db-v1-0" in message(cluster)
+    assert (
+        f"request to {listed.advised_mib}Mi (usage plus headroom); "
+        "Joinery reserves capacity for pod default/db-v1-0" in message(cluster)
+    )
 
 
 def sized(kind):
@@ -213,7 +216,7 @@ def test_oom_killed_pod_is_evicted_only_once_its_old_node_is_tainted():
 def test_oom_killed_pod_that_is_unsafe_to_evict_is_not_evicted_and_gets_no_node(fields, why):
     cluster = killed_twice(**fields)
     assert (bought(decide(cluster)), evicted(decide(cluster))) == ([], [])
-    assert f"pod default/db-v1-0 is not rescheduled: {why}" in message(cluster)
+    assert f"does not move pod default/db-v1-0 to another node, because {why}" in message(cluster)
 
 
 def test_capacity_remains_reserved_for_a_limited_time_until_the_replacement_pod_exists():

@@ -264,7 +264,10 @@ def test_limit_reason_names_the_planned_usage_and_the_smallest_type_that_fits_th
     )
     packed = schedule(asked)
     told = {refusal.pod: refusal.reasons[0][1].message for refusal in packed.failures}
-    refused = "NodePool workers uses 2 of its cpu limit of 9, and the remainder is too small even for gpu"
+    refused = (
+        "NodePool workers uses 2 of its cpu limit of 9, so even the smallest suitable instance type (gpu) "
+        "would exceed it"
+    )
     assert told == {
         "default/big-1": f"{refused}; raise spec.limits or remove nodes",
         "default/big-2": f"{refused}; raise spec.limits or remove nodes",

@@ -107,7 +107,9 @@ def test_nodes_that_fail_to_serve_a_pod_are_reported_from_the_second_attempt() -
         plan = Plan(NOW, stored=StoredState(backoffs={"default/web": msgspec.structs.replace(once, tries=tries)}))
         fleet = build_status_document(snapshot(pods=(pod("web"),)), plan, PriceTable("", "", "", exact=True))
         assert status_and_headline(msgspec.structs.replace(fleet, daemon=DaemonStatus("1")))[1] == said
-    assert "most recently because instance i-1 was terminated (Client.InternalError)" in fleet.trouble[0].message
+    assert (
+        "failed, most recently because instance i-1 was terminated (Client.InternalError)" in fleet.trouble[0].message
+    )
     assert not build_status_document(snapshot(), plan, PriceTable("", "", "", exact=True)).trouble, (
         "no pod waits any more"
     )

@@ -101,7 +101,7 @@ def test_pods_with_one_prefix_and_different_reasons_get_a_message_each() -> None
         trouble.message.partition("; ")[0]
         for trouble in problems_needing_attention(StatusDocument(NOW, pending_pods=pods))
     ] == [
-        "pod default/test-a (+1) cannot get a node: too large",
+        "pod default/test-a and 1 other pod cannot get a node: too large",
         "pod default/test-b cannot get a node: no such label",
     ]
 
