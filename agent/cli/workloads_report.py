@@ -173,7 +173,9 @@ def _read_cluster(
                 idle_workloads = list(read_idle_workloads(api, namespace))
     except KubeError as error:
         hint = "to read only one namespace, use -n; " if isinstance(error, Denied) and not namespace else ""
-        raise click.ClickException(f"{error}; {hint}to read manifests from files, use -f") from error
+        raise click.ClickException(
+            f"cannot read the cluster's workloads: {error}; {hint}to read manifests from files, use -f"
+        ) from error
 
     notes = [assumed_settings_note] if assumed_settings_note else []
     if forbidden_kinds:

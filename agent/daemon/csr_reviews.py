@@ -137,7 +137,7 @@ class CsrReviewer:
             if _is_listing_conclusive(request, listing):
                 return self._review_against(request, None)
             if not self._try_acquire_lookup():
-                return defer(f"{node_name} is not among the cluster's instances yet; asking again")
+                return defer(f"Joinery has not found instance {node_name} in EC2 yet, and will check again shortly")
             return self._review_against(request, self._fetch_instance(node_name))
 
         # An instance that was launched moments ago is listed without its profile, so the list cannot decide.
@@ -223,8 +223,8 @@ def _verify_sender(request: CertificateRequest, instance: Instance, verifier: Ca
     signature = read_signature(request.meta.annotations.get(names.CALLER_IDENTITY, ""))
     if signature is None:
         return (
-            f"the CertificateSigningRequest does not prove that instance {instance.id} is the sender: its annotation "
-            f"{names.CALLER_IDENTITY} is missing or malformed"
+            f"its annotation {names.CALLER_IDENTITY} is missing or malformed, so Joinery cannot verify that instance "
+            f"{instance.id} sent it"
         )
     if time_error := why_signature_time_invalid(request, signature.date):
         return time_error
@@ -232,8 +232,8 @@ def _verify_sender(request: CertificateRequest, instance: Instance, verifier: Ca
         caller = verifier.signer_arn(signature, request.public_key)
     except SignatureRejected as error:
         return (
-            f"the request does not prove that instance {instance.id} sent it, because AWS STS does not accept the "
-            f"instance's identity signature for this public key and cluster: {error}"
+            f"AWS STS rejected its proof of identity ({error}), so Joinery cannot verify that instance {instance.id} "
+            "sent it"
         )
     return verifier.why_not_instance(caller, instance)
 

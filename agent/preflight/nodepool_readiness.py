@@ -162,9 +162,9 @@ def check_baking_permissions(context: CheckContext) -> Iterator[Finding]:
 
     not_baked = [(name, condition) for name, condition in conditions if condition.reason in NOT_BAKED_REASONS]
     for name, condition in not_baked:
-        image_kind = "an older baked" if condition.status == "True" else "the base"
+        image_kind = "an older prebuilt" if condition.status == "True" else "its base"
         cause = NOT_BAKED_REASONS[condition.reason]
-        summary = FindingSummary(f"EC2NodeClass {name} starts from {image_kind} image: {cause}")
+        summary = FindingSummary(f"EC2NodeClass {name} uses {image_kind} AMI because {cause}")
         yield NoteFinding("baking", "ok", f"EC2NodeClass {name}: {condition.message}", brief=summary)
     if not not_baked:
         baked_count = sum(condition.status == "True" for _, condition in conditions)

@@ -135,7 +135,7 @@ def check_requests(context: CheckContext) -> Iterator[Finding]:
     pod_keys = find_pods_without_memory_request(context, context.class_specs)
     if not pod_keys:
         return
-    message = f"{describe_missing_requests(pod_keys)}, so their nodes may be far too small"
+    message = f"{describe_missing_requests(pod_keys)}, so nodes, which are sized by requests, may be far too small"
     fix = "set resources.requests.memory on their containers; to see their current usage: `kubectl top pods -A`"
     key_set = set(pod_keys)
     workloads = format_name_list(pod.workload for pod in context.pods if pod.model.key in key_set)

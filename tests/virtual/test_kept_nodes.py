@@ -104,7 +104,7 @@ def test_node_blocked_by_pdb_is_uncordoned_and_its_drain_is_retried_hours_later(
         world.run(300)
         cordoned.append(bool(story.node(node)["spec"].get("unschedulable")))
     assert (sum(cordoned), cordoned[-1], story.node_of("db"), story.size()) == (2, False, node, 1)
-    assert "operator could move pods off it, but the node still could not be removed" in story.plan().blocked[0].message
+    assert "operator to move pods off it, but the wait timed out" in story.plan().blocked[0].message
     world.until(lambda: story.node(node)["spec"].get("unschedulable"), 24 * HOUR, step=300)
 
 

@@ -27,7 +27,7 @@ class ClusterUnreadable(click.ClickException):
     """Raised if the live cluster cannot be read. ``reason`` is the message without the advice to use files."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"{reason}; to read manifests from files, use -f")
+        super().__init__(f"cannot read from the Kubernetes API server: {reason}; to read manifests from files, use -f")
         self.reason = reason
 
 

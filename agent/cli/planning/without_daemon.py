@@ -58,7 +58,10 @@ def read_cluster(
         # The error's full message suggests -f. Unlike `joinery plan`, these commands have no such option.
         message = error.reason
         if daemon_error and daemon_error != NO_DAEMON_HERE:
-            message = f"{daemon_error}, and the cluster cannot be read: {error.reason}"
+            message = (
+                f"cannot query the daemon ({daemon_error}) or read the cluster ({error.reason}); check that the daemon "
+                "is running, or specify a working kubeconfig with --kubeconfig"
+            )
         raise click.ClickException(message) from error
 
 

@@ -111,12 +111,14 @@ def review(request: CertificateRequest, evidence: CsrEvidence) -> CsrVerdict:
     instance = evidence.machine
     if instance is None:
         if _age(request, evidence.now) <= timedelta(seconds=EC2_VISIBILITY_SECONDS):
-            return defer(f"EC2 does not list {node_name} yet; retrying")
-        return deny(request, f"EC2 has no instance {node_name} with this cluster's tag")
+            return defer(f"EC2 does not list instance {node_name} yet; Joinery will check again shortly")
+        return deny(
+            request, f"EC2 has no instance {node_name} with the tag {names.TAG_CLUSTER}={evidence.cluster.name}"
+        )
 
     expected_name = node_name_of(instance, evidence.node_naming)
     if node_name != expected_name:
-        return deny(request, f"{node_name} is not the node name of instance {instance.id}, which is {expected_name}")
+        return deny(request, f"it asks for the wrong node name; the instance must join as {expected_name}")
     if problem := _why_not_worker(instance, evidence.cluster):
         return deny(request, problem)
     if problem := _why_not_newly_booted(request, instance, evidence):
@@ -152,7 +154,7 @@ def review_without_aws(request: CertificateRequest, evidence: CsrEvidence) -> Cs
 def deny(request: CertificateRequest, problem: str) -> CsrVerdict:
     """Return a verdict that denies the CSR, with ``problem`` in its message."""
     subject = request.common_name or "no name"
-    message = f"certificate request {request.meta.name} for {subject}: {problem}"
+    message = f'certificate request "{request.meta.name}" for {subject} is denied: {problem}'
     return CsrVerdict("deny", Reason("CertificateDenied", message))
 
 
@@ -162,7 +164,11 @@ def defer(message: str) -> CsrVerdict:
 
 
 def _approve(node_name: str, instance: Instance) -> CsrVerdict:
-    origin = f"launched for NodeClaim {instance.claim}" if instance.claim else "as a fixed node of this cluster"
+    origin = (
+        f"was launched for NodeClaim {instance.claim}"
+        if instance.claim
+        else "is tagged as a fixed (not autoscaled) node of this cluster"
+    )
     grounds = f"it is {instance.state} in EC2, {origin}, and has no certificate yet"
     return CsrVerdict("approve", Reason("CertificateApproved", f"instance {node_name} may join: {grounds}"))
 
@@ -214,21 +220,21 @@ def _age(request: CertificateRequest, now: datetime) -> timedelta:
 
 
 def _why_unreadable(request: CertificateRequest) -> str:
-    return f"it cannot be read: {request.fault}" if request.fault else ""
+    return f"its spec.request cannot be parsed ({request.fault})" if request.fault else ""
 
 
 def _why_wrong_signer(request: CertificateRequest) -> str:
     if request.signer == CLIENT_SIGNER:
         return ""
-    return f"it is addressed to the signer {request.signer}, but joining requires {CLIENT_SIGNER}"
+    return f"its signerName is {request.signer}, but a joining node must use {CLIENT_SIGNER}"
 
 
 def _why_wrong_usages(request: CertificateRequest) -> str:
     if tuple(sorted(request.usages)) in _ALLOWED_USAGES:
         return ""
     return (
-        f"its usages are {', '.join(request.usages) or 'none'}, but a kubelet's client certificate has only client "
-        "auth, digital signature and optionally key encipherment"
+        f"it asks for the usages [{', '.join(request.usages)}], but a kubelet's client certificate must have exactly "
+        "client auth and digital signature, and optionally key encipherment"
     )
 
 
@@ -236,17 +242,21 @@ def _why_wrong_organization(request: CertificateRequest) -> str:
     # Each organization becomes a group of the certificate's holder.
     if request.organizations == (_NODES_GROUP,):
         return ""
-    return f"its organizations are {', '.join(request.organizations) or 'none'}, not only {_NODES_GROUP}"
+    found = ", ".join(request.organizations) or "none"
+    return f"its subject must have {_NODES_GROUP} as its only organization, but has {found}"
 
 
 def _why_wrong_common_name(request: CertificateRequest) -> str:
-    return "" if requested_node_name(request) else f"its common name does not start with {_NODE_USER_PREFIX}"
+    return "" if requested_node_name(request) else f"its common name must have the form {_NODE_USER_PREFIX}NODE-NAME"
 
 
 def _why_wrong_alternative_names(request: CertificateRequest) -> str:
     if not request.sans:
         return ""
-    return f"it has the alternative names {', '.join(request.sans)}, but a kubelet's client certificate has none"
+    return (
+        f"it asks for subject alternative names ({', '.join(request.sans)}), which a kubelet's client certificate "
+        "must not have"
+    )
 
 
 def _why_wrong_key(request: CertificateRequest) -> str:
@@ -292,9 +302,9 @@ def _why_not_worker(instance: Instance, cluster: ClusterIdentity) -> str:
     role = instance.tags.get(names.TAG_ROLE, "")
     cluster_uid = instance.tags.get(names.TAG_CLUSTER_UID, "")
     if role == _ROLE_TAG_CONTROL_PLANE:
-        return f"{instance.id} is a control plane instance, which never joins with this bootstrap token"
+        return f"{instance.id} is a control plane instance, and this bootstrap token is only for workers"
     if instance.bake:  # a temporary instance from which Joinery builds an AMI
-        return f"{instance.id} is the builder of a baked image, which never joins"
+        return f"{instance.id} is a temporary instance for building an AMI, and must not join"
     if instance.tags.get(names.TAG_CLUSTER) != cluster.name:
         return f"instance {instance.id} does not carry the tag {names.TAG_CLUSTER}={cluster.name}"
     if cluster_uid and cluster_uid != cluster.uid:
@@ -304,8 +314,8 @@ def _why_not_worker(instance: Instance, cluster: ClusterIdentity) -> str:
         )
     if not instance.is_ours(cluster.name, cluster.uid) and role != _ROLE_TAG_BASE:
         return (
-            f"instance {instance.id} was launched neither by Joinery nor by Terraform as a fixed node, according to "
-            "its EC2 tags, so Joinery does not let it join"
+            f"instance {instance.id} lacks the EC2 tags of a worker; only workers that Joinery or its Terraform module "
+            "launched may join with this bootstrap token"
         )
     if instance.state not in {"running", "pending"}:
         return f"instance {instance.id} is {instance.state} in EC2"
@@ -353,7 +363,7 @@ def _rivals(request: CertificateRequest, evidence: CsrEvidence) -> list[Certific
 def _why_already_admitted(request: CertificateRequest, node_name: str, evidence: CsrEvidence) -> str:
     """Deny a second certificate, whose holder could impersonate the node until the certificate expires."""
     if any(node.name == node_name for node in evidence.nodes):
-        return f"there is already a node {node_name}"
+        return f"node {node_name} is already registered, and a second certificate could be used to impersonate it"
     if any(rival.issued for rival in _rivals(request, evidence)):
         return (
             f"instance {node_name} already has a certificate and never gets a second one, which could be used to "
@@ -373,7 +383,7 @@ def _why_superseded(request: CertificateRequest, evidence: CsrEvidence) -> str:
     age = _age(request, evidence.now)
     for rival in _rivals(request, evidence):
         if _uses_joinery_token(rival, evidence.token_ids) and _age(rival, evidence.now) < age:
-            return f"the instance has since sent a newer request, {rival.meta.name}"
+            return f'the instance has since sent the newer request "{rival.meta.name}", which replaces this one'
     return ""
 
 
@@ -426,7 +436,7 @@ def why_signature_time_invalid(request: CertificateRequest, timestamp: str) -> s
     try:
         signed_at = datetime.strptime(timestamp, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
     except ValueError:
-        return f"its signature has no valid timestamp: {timestamp}"
+        return f"its proof of identity has no valid timestamp: {timestamp}"
     created_at = request.meta.created_at
     if created_at is None:
         return ""
@@ -437,8 +447,8 @@ def why_signature_time_invalid(request: CertificateRequest, timestamp: str) -> s
     minutes = round(skew.total_seconds() / 60)
     direction = "before" if signed_at < created_at else "after"
     return (
-        f"the request was signed {minutes} minutes {direction} it reached the API server; if the instance itself sent "
-        f"it, {_CLOCK_ADVICE}"
+        f"its proof of identity is dated {minutes} minutes {direction} the request reached the API server; if the "
+        f"instance itself sent the request, {_CLOCK_ADVICE}"
     )
 
 
@@ -450,5 +460,5 @@ def why_caller_invalid(caller: str, expected: str) -> str:
     if not expected:
         return "the instance has no IAM role to prove its identity; launch it with an instance profile"
     if caller != expected:
-        return f"it was signed by {caller}, not by the instance itself, whose AWS identity is {expected}"
+        return f"its proof of identity was made by {caller}, not by the instance itself ({expected})"
     return ""

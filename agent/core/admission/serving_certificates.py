@@ -77,17 +77,18 @@ def approvable_requests(snapshot: Snapshot) -> list[CertificateRequest]:
 def notices(cluster: ClusterState) -> tuple[Notice, ...]:
     """Return a warning for each worker that is waiting for a serving certificate that Joinery will not approve."""
     snapshot = cluster.snapshot
-    advice = (
-        "without a valid certificate, kubectl logs fails on that node; check whether the node's userData sets a host "
-        "name or a --node-ip that EC2 did not assign"
-    )
     warnings = []
     for request, verdict in _review_newest_requests(snapshot):
         failed_review = verdict.decision == "ignore" and verdict.reason is not None
         age = snapshot.now - (request.meta.created_at or snapshot.now)
         if failed_review and _WARN_AFTER <= age <= _ABANDONED_AFTER:
+            if _why_malformed(request):
+                advice = "check which program on the node sent the request, because a standard kubelet would not"
+            else:
+                advice = "check whether the node's userData sets a host name or a --node-ip that EC2 did not assign"
+            impact = "without a valid certificate, kubectl logs fails on that node"
             # The CSR stays pending despite this reason code, which users' programs read.
-            reason = Reason("CertificateDenied", f"{verdict.reason}; {advice}")
+            reason = Reason("CertificateDenied", f"{verdict.reason}; {impact}; {advice}")
             warnings.append(Notice("Node", requested_node_name(request), reason))
     return tuple(warnings)
 
@@ -115,15 +116,25 @@ def _review_newest_requests(snapshot: Snapshot) -> Iterator[tuple[CertificateReq
         yield request, review_serving(request, instance_by_node.get(node_name), snapshot.cluster)
 
 
-def _why_not_approvable(request: CertificateRequest, instance: Instance) -> str:
-    """Return why the CSR must not be approved, or "" if it is well-formed and names only the instance's addresses."""
+def _why_malformed(request: CertificateRequest) -> str:
+    """Return what is wrong with the CSR apart from its names and addresses, or "" if nothing is."""
     if error := request.fault or request.key_error:
         return error
-    if request.organizations != (_NODES_GROUP,) or tuple(sorted(request.usages)) not in _ALLOWED_USAGES:
+    if request.organizations != (_NODES_GROUP,):
+        found = ", ".join(request.organizations) or "none"
+        return f"the request must have {_NODES_GROUP} as its only organization, but has {found}"
+    if tuple(sorted(request.usages)) not in _ALLOWED_USAGES:
         return (
-            "the request's organizations or usages are not those of a kubelet's serving certificate, which is for "
-            f"the organization {_NODES_GROUP} and for server auth"
+            f"the request asks for the usages [{', '.join(request.usages)}], but must have exactly server auth and "
+            "digital signature, and optionally key encipherment"
         )
+    return ""
+
+
+def _why_not_approvable(request: CertificateRequest, instance: Instance) -> str:
+    """Return why the CSR must not be approved, or "" if it is well-formed and names only the instance's addresses."""
+    if problem := _why_malformed(request):
+        return problem
     if not request.sans:
         return "the request lists no DNS name and no IP address"
 
@@ -132,7 +143,7 @@ def _why_not_approvable(request: CertificateRequest, instance: Instance) -> str:
     own_sans = {_as_san(address) for address in addresses if address}
     foreign_sans = [san for san in request.sans if san not in own_sans]
     if foreign_sans:
-        return f"according to EC2, instance {instance.id} does not have {_format_sans(foreign_sans)}"
+        return f"the request asks for {_format_sans(foreign_sans)}, which EC2 does not list for instance {instance.id}"
     return ""
 
 

@@ -87,9 +87,9 @@ def _find_overdue(registered: RegisteredNode, checker: DeviceChecker, now: datet
             continue  # a DeviceTaintRule is the cause, not the driver; launches must resume when the rule is deleted
         if not checker.is_met_on(need, node):
             message = (
-                f"its node {node.name} had no device of {need.resource.removeprefix(DEVICE_RESOURCE_PREFIX)} "
-                f"in its ResourceSlices after {format_duration(READY_TIMEOUT.total_seconds())}; make sure that the DRA "
-                "driver runs and works there"
+                f"node {node.name} published no {need.resource.removeprefix(DEVICE_RESOURCE_PREFIX)} devices in its "
+                f"ResourceSlices within {format_duration(READY_TIMEOUT.total_seconds())}; check the DRA driver on "
+                "that node"
             )
             yield DriverFailure(claim, need, deadline, message)
 
@@ -110,8 +110,8 @@ def _find_mismatched(registered: RegisteredNode, checker: DeviceChecker) -> Iter
         need = checker.register_claims(waiting.specs)
         if checker.is_met_by(need, expected) and not checker.is_met_on(need, node):
             message = (
-                f"its node {node.name} was launched for pod {waiting.pod.key}, but published other devices than "
-                "expected; compare the node's ResourceSlices with the pod's ResourceClaim, and correct the claim, the "
+                f"node {node.name} was launched for pod {waiting.pod.key}, but its devices do not match the pod's "
+                "ResourceClaim; compare the claim with the node's ResourceSlices, and correct the claim, the DRA "
                 "driver or a NodeOverlay"
             )
             yield DriverFailure(claim, need, registered_at, message)

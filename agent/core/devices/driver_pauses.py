@@ -78,13 +78,13 @@ def _new_pause(cluster: ClusterState, pool: NodePool, failure: DriverFailure, *,
     """Return the pool's pause after the failure. It is short if another node of the pool has the devices."""
     if has_working_node:
         until = failure.failed_at + _SHORT_PAUSE
-        until_text = f"{until:%H:%M} UTC"
+        how_to_resume = f" until {until:%H:%M} UTC. To resume sooner,"
     else:
         until = failure.failed_at + _INDEFINITE_PAUSE
-        until_text = "the NodePool or its EC2NodeClass is changed"
+        how_to_resume = ". To resume, edit the NodePool or its EC2NodeClass, or"
     message = (
-        f"{failure.message}. The NodePool launches no more nodes for such devices until {until_text}, or until that "
-        "node is gone and you run `joinery resume`"
+        f"{failure.message}. NodePool {pool.name} has stopped launching nodes for these devices{how_to_resume} wait "
+        "until that node is gone and run `joinery resume`"
     )
     kind = BackoffKind.MISSING_DEVICES
     reason = Reason(kind.code, message)

@@ -99,9 +99,8 @@ def pool_notes(spec: NodePoolSpec) -> tuple[str, ...]:
     group_has_version = "/" in ref.group  # that is a validation error already
     if (ref.group, ref.kind) != _EC2NODECLASS_GROUP_AND_KIND and not group_has_version:
         notes.append(
-            f"spec.template.spec.nodeClassRef: Joinery does not support the kind {ref.kind} in the API group "
-            f"{ref.group}, and uses EC2NodeClass {ref.name} instead; set kind: EC2NodeClass and group: "
-            "karpenter.k8s.aws"
+            f"spec.template.spec.nodeClassRef names the unsupported kind {ref.kind} (group {ref.group}), so Joinery "
+            f"uses EC2NodeClass {ref.name} instead; set kind to EC2NodeClass and group to karpenter.k8s.aws"
         )
     return tuple(notes)
 

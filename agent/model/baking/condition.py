@@ -11,13 +11,13 @@ from agent.model.reasons import Reason
 BAKED_CONDITION: Final = "Baked"
 """The type of the EC2NodeClass condition that says whether new nodes start from baked images."""
 NOT_BAKED_REASONS: Final = {
-    "BakeFailed": "its last bake has failed",
-    "ImageRejected": "the last baked image failed or did not boot faster",
-    "Untested": "the last baked image could not be tested",
-    "NoBuilder": "no builder can be launched",
+    "BakeFailed": "Joinery's last AMI build failed",
+    "ImageRejected": "the last AMI built failed or did not boot faster",
+    "Untested": "the last AMI built could not be tested",
+    "NoBuilder": "no AMI builder instance can be launched",
     "NoNetworkTest": "the network test is not installed",
-    "TightQuota": "EC2's vCPU quota is too low for baking",
-    "Braked": "a limit prevents baking",
+    "TightQuota": "EC2's vCPU quota is too low to build an AMI",
+    "Braked": "a limit prevents AMI builds",
 }
 """Why nodes do not start from a baked image, in short, by the reason of the condition ``BAKED_CONDITION``.
 

@@ -118,7 +118,8 @@ def _pod_memory_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
         yield f"pod {worst_pod.key}: {describe_effective_request(worst_pod)}{others}"
 
     if without_request := pods_without_memory_request(placed_pods):
-        yield f"{describe_missing_requests([pod.key for pod in without_request])}, so their nodes may be far too small"
+        missing = describe_missing_requests([pod.key for pod in without_request])
+        yield f"{missing}; nodes are sized by requests and may be far too small, so set resources.requests.memory"
 
     node_memory = node_memory_by_pod(snapshot, plan.placements, plan.launches)
     if message := describe_limit_above_node_memory(snapshot.pods, node_memory):

@@ -376,8 +376,8 @@ def test_nodeclass_ref_to_foreign_kind_is_noted(tmp_path: Path) -> None:
     other = pool()
     other["spec"]["template"]["spec"]["nodeClassRef"] = {"group": "a.example", "kind": "OtherClass", "name": "x"}
     assert (
-        "NodePool/default: spec.template.spec.nodeClassRef: Joinery does not support the kind OtherClass in the "
-        "API group a.example, and uses EC2NodeClass x instead; set kind: EC2NodeClass and group: karpenter.k8s.aws"
+        "NodePool/default: spec.template.spec.nodeClassRef names the unsupported kind OtherClass (group a.example), "
+        "so Joinery uses EC2NodeClass x instead; set kind to EC2NodeClass and group to karpenter.k8s.aws"
     ) in run(*world(tmp_path, other)).stderr
 
 

@@ -60,7 +60,7 @@ def test_assumed_nodeclass_is_noted(tmp_path: Path) -> None:
 
 def test_pods_that_request_no_memory_are_named(tmp_path: Path) -> None:
     said = run(*GENERAL, *files(tmp_path, workload(replicas=40, resources={"requests": {"cpu": "1m"}}))).stderr
-    assert "40 pods request no memory (default/web-0, default/web-1, default/web-10, 37 more), so their" in said
+    assert "40 pods request no memory (default/web-0, default/web-1, default/web-10, 37 more); nodes are" in said
     assert "no memory" not in run(*GENERAL, *files(tmp_path, workload())).stderr
 
 

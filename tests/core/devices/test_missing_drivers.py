@@ -128,4 +128,4 @@ def test_node_with_unexpected_devices_stops_further_launches_only_for_that_claim
     large = (template("large", request(memory_at_least("20Gi"))), claiming("large", template="large"))
     answer = plan(tmp_path, *there, *large, *WANTED, claiming("q", template="t"))
     assert bought(answer) == ["g4dn.xlarge"]
-    assert "its node n was launched for pod default/large, but published other devices" in refusals(answer)
+    assert "node n was launched for pod default/large, but its devices do not match" in refusals(answer)

@@ -96,21 +96,27 @@ def outcome_of(plan: DisruptionPlanBuilder, attempt: Attempt) -> Untouched | Wai
     previous = backoffs.find_last(snapshot, BackoffKind.SWITCHOVER, claim.name)
     if previous is not None and _records_failure_of(previous, attempt):
         return Failed(previous, is_recorded=True)
-    return Failed(_next_backoff(plan.cluster, node, cordoned_at, previous), is_recorded=False)
+    if snapshot.now >= times_out_at:
+        cause = "the wait timed out"
+    else:
+        cause = "Joinery was paused" if node.unschedulable else "the node was uncordoned early"
+    return Failed(_next_backoff(plan.cluster, node, cordoned_at, previous, cause), is_recorded=False)
 
 
 def _records_failure_of(backoff: Backoff, attempt: Attempt) -> bool:
     return backoff.failed_at == attempt.cordoned_at
 
 
-def _next_backoff(cluster: ClusterState, node: Node, cordoned_at: datetime, previous: Backoff | None) -> Backoff:
+def _next_backoff(
+    cluster: ClusterState, node: Node, cordoned_at: datetime, previous: Backoff | None, cause: str
+) -> Backoff:
     """Return the node's back-off after a failed attempt. It is dated by the cordon, which identifies the attempt."""
     kind = BackoffKind.SWITCHOVER
     retry_at = backoffs.end_after_failure(cluster.snapshot.now, kind, previous)
     message = (
-        f"node {node.name} was cordoned at {cordoned_at:%H:%M} UTC so that a database or storage operator could move "
-        f"pods off it, but the node still could not be removed; Joinery retries at {retry_at:%Y-%m-%d %H:%M} UTC, or "
-        "after `joinery resume`"
+        f"node {node.name} could not be removed: Joinery cordoned it at {cordoned_at:%H:%M} UTC and waited for a "
+        f"database or storage operator to move pods off it, but {cause}; Joinery leaves the node uncordoned and "
+        f"retries at {retry_at:%Y-%m-%d %H:%M} UTC, or after `joinery resume`"
     )
     return backoffs.after_failure(cluster, kind, previous, Reason(kind.code, message), failed_at=cordoned_at)
 
