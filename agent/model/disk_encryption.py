@@ -8,8 +8,8 @@ https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/troubleshooting-launch.html#
 from typing import Final
 
 KMS_KEY_ADVICE: Final = (
-    "EC2 is probably not allowed to use the KMS key of the instance's EBS volumes, which is the EC2NodeClass's "
-    "kmsKeyID or else the account's default key for EBS; enable that key and let the daemon's role use it "
+    "the KMS key of the EBS volumes (the EC2NodeClass's kmsKeyID, or else the account's default key for EBS) is "
+    "probably disabled, or not usable by Joinery's IAM role; enable the key and grant that role access "
     "(docs/operate/iam.md, Encrypted disks), or set ebs.encrypted: false in the EC2NodeClass's "
     "blockDeviceMappings"
 )

@@ -194,7 +194,8 @@ def test_node_is_not_reported_empty_until_its_replacement_pod_runs(tmp_path):
         done = subprocess.run(command, env=sandbox.environment, capture_output=True, text=True, check=False)
         assert done.returncode == 1
         assert re.search(
-            r"no more pods of ReplicaSet default/web are evicted[\s\S]*Do not terminate the instances", done.stdout
+            r"Joinery has paused evictions from ReplicaSet default/web[\s\S]*Do not terminate the instances",
+            done.stdout,
         )
         assert (
             json.loads(sandbox.api.get(api_paths.nodes(node)))["metadata"]["labels"][names.REPLACE_LABEL]

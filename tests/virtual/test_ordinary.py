@@ -165,7 +165,7 @@ def test_only_one_replica_is_evicted_if_a_quota_rejects_replacement_pods():
         cluster.run(HOUR)
         assert len(cluster.nodes_of("web")) == 3
         [message] = cluster.chat.lines
-        assert "its controller has not created 1 pod" in message
+        assert "its controller has yet to create 1 missing pod" in message
 
 
 def fail_after_init_containers(cluster):

@@ -82,8 +82,8 @@ def leak_records(snapshot: Snapshot) -> Backoffs:
 def describe_leak(workload: str) -> str:
     """Return the message fragment that says why the workload counts as leaking."""
     return (
-        f"{workload} keeps outgrowing its nodes, which suggests a memory leak, or a heap size that grows with the "
-        "node's memory"
+        f"{workload} keeps using up the memory of its nodes, which suggests a memory leak, or a heap that is sized "
+        "from the node's memory"
     )
 
 

@@ -167,9 +167,8 @@ def notices(cluster: ClusterState) -> tuple[Notice, ...]:
     for node_class in cluster.snapshot.classes:
         for arn in node_class.target_groups:
             if arn in groups and groups[arn].fault:
-                message = f"target group {group_name(arn)} cannot be read: {groups[arn].fault}"
-                reason = Reason(
-                    "TargetGroupUnreadable", f"{message}; to test its ARN and the permissions: `joinery check`"
-                )
+                message = f"Joinery cannot read target group {group_name(arn)}: {groups[arn].fault}"
+                advice = f"to test the ARN in EC2NodeClass {node_class.name} and Joinery's IAM permissions"
+                reason = Reason("TargetGroupUnreadable", f"{message}; {advice}: `joinery check`")
                 warnings.append(Notice("EC2NodeClass", node_class.name, reason, uid=node_class.meta.uid))
     return tuple(warnings)

@@ -108,12 +108,14 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
     for error, reason in _all_avoided_capacity(cluster):
         type_and_zone = [part for part in (error.instance_type, error.zone) if part]
         capacity = " in ".join(type_and_zone) if type_and_zone else error.capacity_type
-        descriptions_by_pool[error.pool].append(f"{capacity} until {error.until:%H:%M} UTC ({reason})")
+        descriptions_by_pool[error.pool].append(f"{capacity} until {error.until:%H:%M} UTC, because {reason}")
 
     for pool in cluster.snapshot.pools:
         if pool.name in descriptions_by_pool:
-            descriptions = ", ".join(descriptions_by_pool[pool.name])
-            message = f"where pods can use other capacity, NodePool {pool.name} avoids {descriptions}"
+            descriptions = ", and ".join(descriptions_by_pool[pool.name])
+            message = (
+                f"NodePool {pool.name} avoids {descriptions}; pods that have no alternative can still get such nodes"
+            )
             reason = Reason(BackoffKind.FAILED_JOIN.code, message)
             yield Notice("NodePool", pool.name, reason, uid=pool.meta.uid, warning=False)
 

@@ -44,8 +44,8 @@ def describe_leftover_instances(snapshot: Snapshot) -> list[LeftoverInstances]:
     messages = []
     for uid, instances in sorted(instances_of_other_clusters(snapshot).items()):
         problem = (
-            f"EC2 has {pluralize(len(instances), 'instance')} that Joinery launched for an earlier or another cluster "
-            f"named {snapshot.cluster.name}, {_describe_cost(snapshot, instances)}"
+            f"EC2 has {pluralize(len(instances), 'instance')} that Joinery launched for a different cluster that is "
+            f"also named {snapshot.cluster.name}, {_describe_cost(snapshot, instances)}"
         )
         instance_ids = sorted(instance.id for instance in instances)
         advice = (

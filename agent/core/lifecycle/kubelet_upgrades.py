@@ -110,10 +110,10 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
             bake_command = f"joinery bake --again {shell_quote(pool.node_class)}"
             bake_advice = f"then bake a new image, and wait until it is in use: `{bake_command}`; "
         message = (
-            f"node {node.name} was launched for Kubernetes {pool.meta.annotations[names.KUBERNETES_VERSION]}, but has "
-            f"kubelet {node.kubelet_version}, so the upgrade replaces only nodes with an even older kubelet; either "
-            "the package repository lacks the requested release, or the image or the userData of EC2NodeClass "
-            f"{pool.node_class} installs a different kubelet, so correct the repository or the EC2NodeClass; "
+            f"new node {node.name} has kubelet {node.kubelet_version} instead of "
+            f"{pool.meta.annotations[names.KUBERNETES_VERSION]}, so nodes at {node.kubelet_version} or later are not "
+            "upgraded; make sure that the package repository has the requested release, and that the image and "
+            f"userData of EC2NodeClass {pool.node_class} install no other kubelet; "
             f"{bake_advice}to try again: `joinery upgrade-nodes {shell_quote(pool_name)}`"
         )
         yield Notice("NodePool", pool_name, Reason("UpgradeFailed", message), uid=pool.meta.uid)

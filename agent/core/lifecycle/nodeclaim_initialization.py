@@ -30,7 +30,8 @@ def initialization_step(cluster: ClusterState, claim: NodeClaim, node: Node) -> 
     # An adopted NodeClaim was rebuilt for a running instance. If its node was initialized, it stays so, even if it is
     # down now. Node repair then decides about it, with all its safeguards for data and workloads.
     if names.ADOPTED_INSTANCE in claim.meta.annotations and names.INITIALIZED in node.meta.labels:
-        return _mark_initialized_step(claim, node, f"node {node.name} was initialized before its NodeClaim was rebuilt")
+        message = f"Joinery recreated the missing NodeClaim of node {node.name}, which was already initialized"
+        return _mark_initialized_step(claim, node, f"{message}; no action is needed")
 
     # Two blockers have their own wait. A missing network has a shorter timeout, and delayed routes end by themselves.
     if lacks_network(cluster, node) and not _has_running_workload(cluster, node):
@@ -89,7 +90,8 @@ def _network_blocker(cluster: ClusterState, claim: NodeClaim, node: Node) -> Rea
     if lacks_network(cluster, node):
         return Reason("NodeNotReady", "has no working pod network")
     if (peer_name := dead_peer_of(cluster, node)) is not None:
-        return Reason("NodeNotReady", f"has no routes yet, because Calico waits for node {peer_name}, which is down")
+        message = f"has no pod network routes yet, because Calico waits for a BGP peer that is down: node {peer_name}"
+        return Reason("NodeNotReady", message)
     if (test_failure := network_test.failure_of(cluster, claim)) is not None:
         return Reason(network_test.FAILURE_CODE, f"gets no pods, because {test_failure}")
     return None

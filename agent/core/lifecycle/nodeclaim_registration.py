@@ -110,8 +110,9 @@ def _taints_after_registration(claim: NodeClaim, node: Node) -> tuple[Taint, ...
 def _impostor_notice(claim: NodeClaim, node: Node) -> Notice:
     reason = Reason(
         "NodeImpersonation",
-        f"node {node.name} has the provider ID of NodeClaim {claim.name} ({claim.provider_id}) but is not that "
-        "NodeClaim's instance; Joinery does not register the node; if the machine is not yours, delete the Node, and "
-        "revoke the bootstrap token that this command lists: `joinery token list`",
+        f"node {node.name} claims the provider ID of NodeClaim {claim.name} ({claim.provider_id}), but its name or "
+        "role does not match that instance, so Joinery does not register it. If the machine is not yours, it may have "
+        "joined with a stolen bootstrap token: delete the Node and revoke the token; to list the tokens: "
+        "`joinery token list`",
     )
     return Notice("Node", node.name, reason, uid=node.meta.uid)

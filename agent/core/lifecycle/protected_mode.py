@@ -93,8 +93,8 @@ def plan_protected_mode(
         has_joined = pool.name in joined_pools
         # With the annotation present, ``current`` is None after an edit, or if the annotation is unreadable.
         if names.PROTECTED_MODE in pool.meta.annotations and (has_joined or current is None):
-            cause = "a node joined" if has_joined else "the NodePool or its EC2NodeClass was changed"
-            reason = Reason("ProtectedMode", f"NodePool {pool.name} launches nodes again: {cause}")
+            cause = "a node joined the cluster" if has_joined else "the NodePool or its EC2NodeClass was changed"
+            reason = Reason("ProtectedMode", f"NodePool {pool.name} has resumed launching nodes, because {cause}")
             actions.append(SetProtectedMode(reason=reason, pool=object_ref(pool.meta), until=None))
             continue
 

@@ -300,7 +300,6 @@ def _partial_class_message(
     selected = sorted(str(pool) for pool in selected_pools)
     others = sorted(str(pool) for pool in all_pools if str(pool) not in selected)
     return (
-        f"it sets spec.capacity for nodes of NodePool {', '.join(selected)} but not of {', '.join(others)}, which "
-        f"share EC2NodeClass {class_name}; give those NodePools separate EC2NodeClasses. Until then, this NodeOverlay "
-        "has no effect"
+        f"this NodeOverlay has no effect: it sets spec.capacity only for NodePool {', '.join(selected)}, but NodePool "
+        f"{', '.join(others)} also uses EC2NodeClass {class_name}; give those NodePools separate EC2NodeClasses"
     )

@@ -59,4 +59,4 @@ def read_directory_opt_out_command(pod: Pod, marks: DisposableAnnotations) -> Co
     # The annotation also allows the loss of the pod's memory and emptyDirs, so the command's warning must name them.
     may_have_other_data = pod.empty_dir or pod.data_store_evidence or pod.has_data_store_port
     other_data = ", the memory and the files" if may_have_other_data else ""
-    return marks.marking_command(marks.owner_of(pod), f"the old copy of {pod.read_only_host_path}{other_data}")
+    return marks.marking_command(marks.owner_of(pod), f"the old node's copy of {pod.read_only_host_path}{other_data}")

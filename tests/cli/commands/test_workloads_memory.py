@@ -80,7 +80,7 @@ def test_workload_with_memory_leak_gets_no_suggested_request(shop):
     data = {"backoffs": json.dumps({"leak/Deployment shop/leaky": record})}
     shop.store("/api/v1/namespaces/joinery-system/configmaps/joinery-approvals", {"data": data})
     assert advice(shop) == [("unrequested", "640Mi")]
-    assert "shop/leaky keeps outgrowing its nodes" in " ".join(shop.joinery("workloads").stderr.split())
+    assert "shop/leaky keeps using up the memory of its nodes" in " ".join(shop.joinery("workloads").stderr.split())
 
 
 def test_unmeasured_memory_usage_is_reported_as_unknown_not_zero(shop):

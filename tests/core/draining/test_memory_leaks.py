@@ -73,7 +73,9 @@ def test_nothing_advises_raising_a_limit_that_stops_a_leak(cap, others):
     plan = decide(cluster)
     assert {one.pod for one in plan.scheduling_failures} == {"default/web-v1-3", *(one.key for one in others)}
     assert all(
-        f"{WEB} keeps outgrowing its nodes" in why.message for one in plan.scheduling_failures for _, why in one.reasons
+        f"{WEB} keeps using up the memory of its nodes" in why.message
+        for one in plan.scheduling_failures
+        for _, why in one.reasons
     )
     explained = [explain_pod(cluster, plan, one.pod) for one in plan.scheduling_failures]
     assert "raise" not in str((told(cluster), explained, explain_pool(cluster, plan, ANY.name))).lower()

@@ -184,7 +184,7 @@ def test_operator_pods_wait_indefinitely_for_a_replacement_pod_even_after_a_rest
     stored = stored_by(state(seconds=86_400))
     assert evicted(state(seconds=86_401)) == []
     [warning] = warnings(state(seconds=86_401))
-    assert "its controller has not created 1 pod" in warning
+    assert "its controller has yet to create 1 missing pod" in warning
     assert warning.endswith("if you scaled the workload down on purpose, run: `joinery resume`")
     stored = replace(stored, stored=replace(stored.stored, replicas_before_drain={}))  # as `joinery resume` leaves it
     assert evicted(state(seconds=86_402)) == ["b"]
@@ -404,7 +404,7 @@ def test_drain_halts_with_one_warning_if_a_replacement_pod_never_becomes_ready(s
     assert (evicted(state(599)), warnings(state(599))) == ([], [])
     assert evicted(state(7 * 86_400)) == []
     [said] = warnings(state(700))
-    assert said.startswith("MoveHalted: no more pods of Deployment default/web are evicted")
+    assert said.startswith("MoveHalted: Joinery has paused evictions from Deployment default/web")
 
 
 def test_no_further_node_is_disrupted_while_a_replacement_pod_is_not_ready():
@@ -860,7 +860,10 @@ def test_unreadable_target_group_causes_a_warning_and_no_new_registration():
     found = grouped(joined=ARN, seen={ARN: TargetGroup(fault="denied")})
     assert changes(found) == []
     assert [str(n.reason) for n in decide(found).notices if n.warning and n.kind == "EC2NodeClass"] == [
-        "target group web cannot be read: denied; to test its ARN and the permissions: `joinery check`"
+        (
+            "Joinery cannot read target group web: denied; "
+            "to test the ARN in EC2NodeClass default and Joinery's IAM permissions: `joinery check`"
+        )
     ]
 
 

@@ -76,7 +76,7 @@ def test_orphan_that_may_have_been_a_node_is_terminated_only_after_approval() ->
     later = after(world(machine(1, launched_at=NOW - timedelta(hours=3))), 601)
     plan = decide(later)
     assert terminated(plan) == []
-    assert ["may have data" in n.reason.message for n in plan.notices if n.reason.code == "SweepBrake"] == [True]
+    assert ["may hold data" in n.reason.message for n in plan.notices if n.reason.code == "SweepBrake"] == [True]
     approved = msgspec.structs.replace(later, configmap=StateConfigMap(sweep_until=later.now + timedelta(minutes=10)))
     assert terminated(decide(approved)) == [machine(1).id]
 

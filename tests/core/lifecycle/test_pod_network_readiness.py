@@ -163,7 +163,7 @@ def mesh(*others, ready_for=10, marks=BGP, daemonsets=None):
 def test_a_node_stays_cordoned_while_calico_waits_for_a_dead_peer(cluster, waits):
     assert any(isinstance(action, OpenNode) for action in decide(cluster).actions) != waits
     blocker = initialization_blocker(ClusterState.of(cluster), cluster.claims[0], cluster.nodes[0])
-    assert (blocker is not None and f"waits for node {own(3).node.name}" in blocker.message) == waits
+    assert (blocker is not None and f"a BGP peer that is down: node {own(3).node.name}" in blocker.message) == waits
 
 
 @pytest.mark.parametrize(

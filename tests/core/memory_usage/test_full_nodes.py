@@ -268,7 +268,7 @@ def test_pod_that_outgrows_node_after_node_gets_the_advice_to_set_a_limit(second
         return world(evicted_pods=(gone,), now=at)
 
     cluster = through(after(1, 3000, NOW - timedelta(hours=5)), after(2, second_mib, NOW))
-    assert ("default/web keeps outgrowing its nodes" in message(cluster)) == is_told
+    assert ("default/web keeps using up the memory of its nodes" in message(cluster)) == is_told
 
 
 @pytest.mark.parametrize(

@@ -190,7 +190,7 @@ def test_capacity_overlay_for_only_some_pools_of_a_nodeclass_is_ignored_and_repo
     plan = planned(only, pools=(pool(), pool("others")))
     (notice,) = [n for n in plan.notices if n.kind == "NodeOverlay"]
     assert (notice.name, notice.reason.code) == ("only", "NodeOverlayNotReady")
-    assert "for nodes of NodePool workers but not of others, which share EC2NodeClass default" in notice.reason.message
+    assert "only for NodePool workers, but NodePool others also uses EC2NodeClass default" in notice.reason.message
     apart = msgspec.structs.replace(pool("others"), node_class=ClassName("else"))
     assert [n for n in planned(only, pools=(pool(), apart)).notices if n.kind == "NodeOverlay"] == []
 
@@ -285,7 +285,7 @@ def test_condition_of_an_invalid_overlay_shows_its_validation_errors() -> None:
     for conditions in found.values():
         assert [c.reason for c in conditions] == ["NodeOverlayValidationFailed"] * 2
     assert found["broken"][0].message == "spec.price: is wrong; spec.weight: is wrong"
-    assert "but not of others" in found["only"][0].message
+    assert "but NodePool others also uses" in found["only"][0].message
 
 
 @pytest.mark.parametrize("faults", [(), ("spec.price: is wrong",)])

@@ -56,8 +56,8 @@ def _is_evictable(cluster: ClusterState, pod: Pod, node_name: NodeName) -> bool:
 
 def _eviction(cluster: ClusterState, pod: Pod, node_name: NodeName, target: Node) -> EvictPod:
     message = (
-        f"the kernel keeps killing pod {pod.key} for lack of memory, so the pod is evicted: node "
-        f"{target.name} has free capacity for it"
+        f"pod {pod.key} is repeatedly OOMKilled because node {node_name} is short of memory; Joinery evicts the pod "
+        f"so that it can move to node {target.name}, which has room for it"
     )
     claim = cluster.claim_of(node_name)
     claim_name = claim.name if claim else ClaimName("")

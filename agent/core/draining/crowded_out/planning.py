@@ -64,7 +64,7 @@ def consolidation_backoffs(cluster: ClusterState) -> Backoffs:
         # At the latest: the pod is evicted, then it stops, and then its replacement runs for ``move_again_after``.
         until = failed_at + EVICTION_DUE_FOR + _SHUTDOWN_ALLOWANCE + move_again_after
         if until > cluster.snapshot.now:
-            reason = Reason(BackoffKind.OUT_OF_MEMORY.code, f"{workload} has just run out of memory")
+            reason = Reason(BackoffKind.OUT_OF_MEMORY.code, f"a pod of {workload} recently ran out of memory")
             backoffs[pod.owner_uid] = Backoff(tries=1, failed_at=failed_at, until=until, reason=reason, pod=pod.key)
     return by_stored_key(BackoffKind.OUT_OF_MEMORY, backoffs)
 

@@ -117,7 +117,10 @@ def _reattach_over_quota(pod: Pod) -> ReturnPod:
     The pod is reattached before its eviction. After the quota error the ReplicaSet backs off, and it retries at once
     only when one of its own pods ends.
     """
-    message = f"a ResourceQuota prevents ReplicaSet {pod.released_from} from starting a pod in addition to {pod.key}"
+    message = (
+        f"a ResourceQuota prevents ReplicaSet {pod.released_from} from starting a replacement while pod {pod.key} "
+        "still runs, so the replacement can start only after that pod is evicted"
+    )
     return reattach(pod, Reason(HAND_OVER, message), may_retry=False)
 
 

@@ -65,8 +65,8 @@ def _end_release(cluster: ClusterState, pod: Pod) -> ReturnPod | DeletePod | Non
 
 def _canceled_hand_over_reason(pod: Pod) -> Reason:
     message = (
-        f"node {pod.node_name} is not removed for now, so Joinery reattaches pod {pod.key} to its ReplicaSet, "
-        "from which the pod was detached to start a replacement; no action is needed"
+        f"the removal of node {pod.node_name} is postponed; Joinery had detached pod {pod.key} from its ReplicaSet "
+        "to start a replacement, and now reattaches it; no action is needed"
     )
     return Reason(HAND_OVER, message)
 
@@ -78,9 +78,9 @@ def _separation_reason(cluster: ClusterState, pod: Pod, replica_set: Workload) -
     if new_nodes:
         outcome = f"a replica now runs on node {min(filter(None, new_nodes))}"
     else:
-        outcome = "no replica has become ready on another node"
+        outcome = "no replica has become ready on another node, so the move is canceled"
     message = (
-        f"{outcome}, so Joinery reattaches pod {pod.key} to its ReplicaSet, from which the pod was detached to start a "
-        "replacement; the ReplicaSet then deletes any surplus pod, and no action is needed"
+        f"{outcome}; Joinery had detached pod {pod.key} from its ReplicaSet to start a replica on another node, and "
+        "now reattaches it; the ReplicaSet then deletes any extra pod"
     )
     return Reason(BackoffKind.SEPARATION.code, message)

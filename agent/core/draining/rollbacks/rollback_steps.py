@@ -120,6 +120,10 @@ def _clean_ups(cluster: ClusterState, changed_claims: Collection[str]) -> Iterat
     for node in cluster.snapshot.nodes:
         if phase_of(cluster, node) is Phase.NOT_BEGUN:
             continue
-        reason = Reason(MOVE_UNDONE, f"the pods of node {node.name} may be moved again")
+        message = (
+            f"Joinery no longer keeps node {node.name} for a pod that failed to start elsewhere, because you asked "
+            "for another try or the node is empty; the node can be drained again"
+        )
+        reason = Reason(MOVE_UNDONE, message)
         if (action := old_node_operations(cluster, node).clean_up(reason, changed_claims)) is not None:
             yield action

@@ -60,7 +60,8 @@ def backoffs_with_data_left_behind(cluster: ClusterState, current: Backoffs) -> 
     for writer, old_node in cluster.snapshot.in_process_state.host_path_nodes.items():
         # A writer gets only one record. Otherwise its return to its data would count as leaving data behind again.
         if writer not in already_recorded and _pod_away_from(cluster, writer, old_node) is not None:
-            record = backoffs.record_event(cluster, _RECORD_KIND, f"{writer} has left its directory on node {old_node}")
+            message = f"a pod of {writer} moved to another node, but its hostPath files are still on node {old_node}"
+            record = backoffs.record_event(cluster, _RECORD_KIND, message)
             updated.setdefault(_RECORD_KIND.key(f"{old_node}/{writer}"), record)
     return updated
 
@@ -101,10 +102,10 @@ def data_left_behind_warnings(cluster: ClusterState) -> Iterator[Notice]:
             continue
         hostname = old_node.meta.labels.get(names.HOSTNAME, old_node_name)
         message = (
-            f"pod {pod.key} runs on node {pod.node_name}, but its earlier hostPath files are on node {old_node_name}; "
-            f"to move the pod back, give its template the nodeSelector {names.HOSTNAME}={hostname}; if those files are "
-            f"only a cache, mark them as disposable: {mark_disposable_commands(cluster, [pod])}; if you have copied "
-            "the files, select the new node in the nodeSelector instead"
+            f"pod {pod.key} now runs on node {pod.node_name}, but its hostPath files are still on node "
+            f"{old_node_name}. To move the pod back, give its template the nodeSelector {names.HOSTNAME}={hostname}. "
+            "If you have copied the files, select the new node instead. If you do not need the files, allow their "
+            f"loss: {mark_disposable_commands(cluster, [pod])}"
         )
         owner = top_owner(cluster.snapshot, pod)
         yield Notice(owner.kind, owner.name, Reason("DataLeftBehind", message), owner.namespace, owner.uid)

@@ -75,9 +75,9 @@ def _missing_directory_warning(cluster: ClusterState, reader: DirectoryReader, p
     else:
         constraint = f"a required node affinity for {names.HOSTNAME} In [{', '.join(hostnames)}]"
     message = (
-        f"pod {pod.key} reads {reader.directory} on node {pod.node_name}, which probably lacks the files that fixed "
-        f"worker {min(node.name for node in workers)} has there; to keep the pod off new nodes, give the pod template "
-        f"of {reader.owner} {constraint}; or create {reader.directory} in the EC2NodeClass's userData; "
+        f"pod {pod.key} reads hostPath {reader.directory} on node {pod.node_name}, which probably lacks the files "
+        f"that your own node {min(node.name for node in workers)} has there. To keep the pod with its files, give "
+        f"{reader.owner} {constraint}. Or create the files in the EC2NodeClass's userData; "
         f"{opt_out_advice(cluster, pod)}"
     )
     owner = top_owner(cluster.snapshot, pod)

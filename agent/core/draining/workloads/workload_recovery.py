@@ -188,7 +188,7 @@ class WorkloadReplicas(msgspec.Struct, frozen=True, dict=True):
         if self.unready_replacement is not None:
             return f"pod {self.unready_replacement.key}, which replaces an evicted pod, is not ready"
         if self.missing_count:
-            return f"its controller has not created {pluralize(self.missing_count, 'pod')}"
+            return f"its controller has yet to create {pluralize(self.missing_count, 'missing pod')}"
         for pod in self.pods:
             if is_unready_statefulset_pod(pod):
                 return f"pod {pod.key} of its StatefulSet is not ready"

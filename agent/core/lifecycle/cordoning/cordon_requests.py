@@ -108,7 +108,8 @@ def uncordon_request_for(node: Node, claim: NodeClaim | None, requests: CordonRe
         request = requests.get(purpose, {}).get(node.name)
         if request is not None:
             return request
-    return request_uncordon(Reason("Opened", f"node {node.name} no longer needs to be cordoned"))
+    message = f"Joinery uncordons node {node.name}, because the reason for which it cordoned the node has ended"
+    return request_uncordon(Reason("Opened", message))
 
 
 def _request_of_skipped_rule(node: Node, claim: NodeClaim | None, purpose: CordonReason) -> CordonRequest | None:

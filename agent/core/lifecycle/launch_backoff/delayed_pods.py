@@ -45,11 +45,13 @@ def pods_in_backoff(
 
 
 def _reason_for_delayed_pod(backoff: Backoff) -> Reason:
-    nodes = "the last node" if backoff.tries == 1 else f"each of the last {backoff.tries} nodes"
-    brief = (
-        f"{nodes} launched for pods like this one was lost early or could not run those pods, most recently because "
-        f"{backoff.reason}"
-    )
+    if backoff.tries == 1:
+        brief = f"the last node launched for pods like this one failed, because {backoff.reason}"
+    else:
+        brief = (
+            f"the last {backoff.tries} nodes launched for pods like this one failed, most recently because "
+            f"{backoff.reason}"
+        )
     retry = f"the next launch is at {backoff.until:%H:%M:%S} UTC"
     if backoff.tries > 1:  # the first delay is over before a user could type the command
         retry += ", or immediately after `joinery resume`"

@@ -140,4 +140,4 @@ def _early_end_reason(cluster: ClusterState, end: _EarlyEnd) -> Reason:
     if initialized_at is None:
         return Reason("Unhealthy", f"node {node_name} joined, but did not become ready for pods")
     lifetime = format_duration((end.failed_at - initialized_at).total_seconds())
-    return Reason("NodeDeleted", f"node {node_name} disappeared {lifetime} after it was ready")
+    return Reason("NodeDeleted", f"node {node_name} was deleted or lost only {lifetime} after it became ready")

@@ -186,7 +186,7 @@ def _image_test_nodes(cluster: ClusterState) -> Iterator[names.NodeName]:
 
 def _start_test_action(node: Node, now: datetime) -> RelabelNode:
     return RelabelNode(
-        reason=_status_reason("begins", node),
+        reason=_status_reason("has started", node),
         claim=None,
         node=object_ref(node.meta),
         labels={names.NETWORK_TEST_SINCE: now.strftime(_LABEL_TIME_FORMAT)},
@@ -195,7 +195,7 @@ def _start_test_action(node: Node, now: datetime) -> RelabelNode:
 
 def _record_failure_action(failure: NetworkTestFailure) -> RelabelNode:
     return RelabelNode(
-        reason=_status_reason("has failed", failure.node),
+        reason=_status_reason(f"has failed: {failure}", failure.node),
         claim=None,
         node=object_ref(failure.node.meta),
         added_annotations={names.NETWORK_TEST_FAILED: failure.reference_node_name},
@@ -204,9 +204,10 @@ def _record_failure_action(failure: NetworkTestFailure) -> RelabelNode:
 
 def _end_test_action(cluster: ClusterState, node: Node) -> RelabelNode:
     """Return the action that removes the test label and old results. A pass is recorded if the node has a NodeClaim."""
-    should_record_pass = is_passing(cluster, node) and cluster.claim_of(node.name) is not None
+    has_passed = is_passing(cluster, node)
+    should_record_pass = has_passed and cluster.claim_of(node.name) is not None
     return RelabelNode(
-        reason=_status_reason("ends", node),
+        reason=_status_reason("has passed" if has_passed else "is stopped, because it is no longer needed", node),
         claim=None,
         node=object_ref(node.meta),
         labels={names.NETWORK_TEST_SINCE: None},
@@ -216,7 +217,7 @@ def _end_test_action(cluster: ClusterState, node: Node) -> RelabelNode:
 
 
 def _status_reason(event: str, node: Node) -> Reason:
-    return Reason("StatusChanged", f"the test of the pod network {event} on node {node.name}")
+    return Reason("StatusChanged", f"the pod network test on node {node.name} {event}")
 
 
 def notices(cluster: ClusterState) -> Iterator[Notice]:
