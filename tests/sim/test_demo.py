@@ -67,6 +67,7 @@ def test_demo_succeeds_and_narrates_each_step(server: Server, tmp_path: Path) ->
         assert int(seconds) * float(price) / 3600 == pytest.approx(float(cost), rel=0.02)
     assert "phase=" not in said
     assert " waits: " not in said
+    assert " cannot be removed yet: " not in said
     assert " # " not in said
     assert "NOT SO" not in said
     assert "\x1b" not in said, "piped output is plain"

@@ -83,7 +83,9 @@ def test_pruned_pool_causes_no_outage_and_readopts_its_nodes_when_reapplied(temp
         manifests = prune(s)
         s.run(2 * MINUTE)
         [trouble] = troubles(s)
-        assert trouble.message.startswith(f"NodePool {POOL} was deleted, but keeps 3 nodes for $210 a month")
+        assert trouble.message.startswith(
+            f"NodePool {POOL} was deleted, but Joinery keeps 3 of its nodes running for $210 a month"
+        )
         assert "reapply the NodePool and its EC2NodeClass" in trouble.message
         s.run(HOUR)
         assert (closed_nodes(s), troubles(s)) == (set(), [trouble])

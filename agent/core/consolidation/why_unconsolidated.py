@@ -36,17 +36,17 @@ def explain_unconsolidated(
 def _explain_forgone_command(space: SearchSpace, command: ConsolidationCommand) -> dict[ClaimName, str]:
     """Return a message for each node that the forgone command would remove.
 
-    Example: "it costs $0.1000/h and is kept so that the replicas of pod default/web-1 stay on two nodes; removing it
-    would save $0.1000/h".
+    Example: "it costs $0.1000/h and is kept so that pod default/web-1 and its workload's other replicas stay on two
+    nodes; without that rule, removing it would save $0.1000/h".
     """
     if replica := _first_barred_replica(space, command.to_remove):
-        purpose = f"so that the replicas of pod {replica} stay on two nodes"
+        purpose = f"so that pod {replica} and its workload's other replicas stay on two nodes"
     else:
         purpose = "so that pods' scheduling preferences are still met"
     other_count = len(command.to_remove) - 1
     removed = f"it and {pluralize(other_count, 'other node')}" if other_count else "it"
     saving = _per_hour(hourly_saving(command.to_remove, command.replacement))
-    kept = f"is kept {purpose}; removing {removed} would save {saving}"
+    kept = f"is kept {purpose}; without that rule, removing {removed} would save {saving}"
     return {node.claim.name: f"it costs {_per_hour(node.price)} and {kept}" for node in command.to_remove}
 
 
@@ -64,7 +64,7 @@ def _explain_no_saving(result: NothingFound, candidate: Candidate) -> str:
 
     other_nodes = "the nodes that accept pods now" if space.excluded_targets else "the other nodes"
     if replica := _first_barred_replica(space, [candidate]):
-        obstacle = f"{other_nodes} lack free capacity for its pods or run the other replicas of pod {replica}"
+        obstacle = f"{other_nodes} lack free capacity for its pods or run other replicas of {replica}'s workload"
     else:
         obstacle = f"{other_nodes} lack free capacity for its pods"
     return f"it costs {price}, {obstacle}, and {objection}"
@@ -80,7 +80,7 @@ def _why_not_tried(space: SearchSpace, candidate: Candidate) -> str:
     match verdict:
         case Verdict.LOWER_BOUND_TOO_HIGH:
             pods = pluralize(len(candidate.pods), "pod")
-            return f"at most {_per_hour(saving)} could be saved, which is not worth moving {pods}"
+            return f"replacing or removing it would save at most {_per_hour(saving)}, which is not worth moving {pods}"
         case Verdict.NO_CHEAPER_NODE:
             return "no cheaper nodes were found for them"
         case Verdict.SAVING_TOO_SMALL:
@@ -99,7 +99,7 @@ def _price_objection(space: SearchSpace, candidate: Candidate) -> str | None:
     """
     lower_bound = space.estimates.price_lower_bound(candidate)
     if lower_bound == inf:
-        return "no new node could be launched for those pods at present"
+        return "no NodePool can launch a node for those pods right now"
     if candidate.price - lower_bound <= candidate.price * MIN_SAVING_FRACTION:
         cost = _per_hour(lower_bound)
         return f"the cheapest nodes for its pods would cost {cost}, so a replacement is not worthwhile"

@@ -157,7 +157,7 @@ def _rank_and_message(blocking: _BlockingPod, node_fix: _NodeFix) -> tuple[Rank,
         edits = format_fixes([blocking.edits_with_downtime])
         return Rank.OWN_EDITS_AND_DOWNTIME, f"only together with the last resort below, {edits}"
     if node_fix is _NodeFix.DOWNTIME and blocking.only_downtime_helps:
-        return Rank.ONLY_DOWNTIME, f"{explanation}, so only the last resort below unblocks its node"
+        return Rank.ONLY_DOWNTIME, f"{explanation}, so its node can be removed only if you accept downtime"
     # Either a neighbor has no fix, or it needs allow-downtime, which makes an edit of this workload unnecessary.
     message = "editing this workload is not enough, because another workload also blocks the node's removal"
     return Rank.BLOCKED_BY_NEIGHBOR, message

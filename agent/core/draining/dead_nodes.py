@@ -38,8 +38,8 @@ def evict_stateless_pods(cluster: ClusterState, claim: NodeClaim) -> tuple[Actio
     reason = Reason(
         "NodeKept",
         (
-            f"node {node.name} has failed and is not removed for now; this pod is stateless, so it is taken off the "
-            "node to be recreated elsewhere"
+            f"node {node.name} has failed, but cannot be removed yet; this pod is stateless, so Joinery evicts or "
+            "deletes it now, and its controller recreates it on another node"
         ),
     )
     actions: list[Action] = []

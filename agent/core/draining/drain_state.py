@@ -20,7 +20,7 @@ class DrainBlocker(msgspec.Struct, frozen=True):
     """Something that a drain waits for."""
 
     message: str
-    """The rest of a message that begins with "node NAME waits:"."""
+    """The rest of a message that begins with "node NAME cannot be removed yet:"."""
     next_at: datetime | None = None
     """When to check again, because time alone may end the wait. None: only a change in the cluster ends it."""
     action: Action | None = None

@@ -12,7 +12,7 @@ from datetime import MAXYEAR, datetime
 
 from agent.core.draining.delay_warnings import (
     BLOCKED_TOO_LONG,
-    describe_unfinished_work,
+    describe_finished_pods,
     endless_work_advice,
     format_time,
     is_reportable_delay,
@@ -48,12 +48,15 @@ def blockers_in_pods(cluster: ClusterState, drain: Drain, unblocked_pods: Sequen
     yield from _eviction_blockers(cluster, drain, pods_to_evict)
 
     if drain.finishing_pods:
-        message = f"it {describe_unfinished_work(drain.finishing_pods)}{endless_work_advice(drain.finishing_pods, now)}"
+        advice = endless_work_advice(drain.finishing_pods, now)
+        message = f"the drain waits until {describe_finished_pods(drain.finishing_pods)}{advice}"
         yield DrainBlocker(message, overdue_at=drain.began_at + BLOCKED_TOO_LONG)
 
     for pod in drain.pods_to_wait_for:
         if pod.meta.deleted_at is not None and is_reportable_delay(deletion_requested_at(pod, now), now):
-            yield DrainBlocker(f"pod {pod.key} is shutting down and has until {format_time(pod.meta.deleted_at)}")
+            yield DrainBlocker(
+                f"pod {pod.key} is shutting down, and its grace period ends at {format_time(pod.meta.deleted_at)}"
+            )
 
 
 def _eviction_blockers(cluster: ClusterState, drain: Drain, pods_to_evict: Sequence[Pod]) -> Iterator[DrainBlocker]:
@@ -98,8 +101,8 @@ def _returned_pod_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> Drai
             overdue_at=drain.began_at + wait_timeout(cluster),
         )
     # Its template names the node, so waiting cannot help.
-    advice = "remove nodeName from its template or, if it is a per-node agent, list the pod in the setting nodePods"
-    return DrainBlocker(f"{message}; {advice}", overdue_at=drain.began_at)
+    advice = "remove nodeName or, if the pod is a per-node agent, list it in Joinery's setting nodePods"
+    return DrainBlocker(f"{message}, because its template sets nodeName; {advice}", overdue_at=drain.began_at)
 
 
 def _is_forever(until: datetime) -> bool:

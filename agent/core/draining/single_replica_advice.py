@@ -26,13 +26,13 @@ def describe_only_replica(cluster: ClusterState, pod: Pod) -> str:
         return f"eviction would interrupt pod {pod.key}, which is the only replica of its StatefulSet"
     service = min(services)
     if not pod.ready:
-        return f"pod {pod.key} is not ready, and eviction would keep Service {service} down for longer"
+        return f"pod {pod.key} is not ready, and evicting it would prolong the outage of Service {service}"
 
     obstacle = hand_over_obstacles.first_consolidation_obstacle(cluster, pod)
     if obstacle is not None and hand_over_obstacles.first_obstacle(cluster, pod) is None:
         # Other drains would hand the pod over. Only consolidation's stricter conditions prevent that.
         situation = f"pod {pod.key} is the only ready pod behind Service {service}"
-        return f"{situation}, and consolidation does not hand it over: {obstacle.explanation}"
+        return f"{situation}, and consolidation cannot safely replace it: {obstacle.explanation}"
     return f"eviction would take Service {service} down, because pod {pod.key} is the only ready pod behind it"
 
 
@@ -59,6 +59,8 @@ def how_to_free_node(cluster: ClusterState, pods: Sequence[Pod]) -> str:
     first_pod, *other_pods = pod_by_workload.values()
     fixes = describe_fixes(cluster, first_pod)
     if not other_pods:
+        if non_pdb_fixes(cluster, first_pod) == [(SuggestedEdit.ALLOW_DOWNTIME,)]:
+            return fixes  # it begins with its condition
         return f"to let consolidation move the pod, {fixes}"
     summary = f"{len(pod_by_workload)} workloads block the node's removal until all are edited"
     if all(describe_fixes(cluster, pod) == fixes for pod in other_pods):

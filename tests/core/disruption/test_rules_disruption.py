@@ -309,7 +309,7 @@ def test_node_not_worth_consolidating_reports_why() -> None:
     assert "$0.0520/h" in kept(plan)
     unready = (node_class(conditions=(Condition("Ready", "False", "NoImages", "no image"),)),)
     plan = decide(world(own(1, running("a", cpu="1900m", memory="3Gi"), kind="t3.medium"), classes=unready))
-    assert "no new node could be launched for those pods at present" in kept(plan)
+    assert "no NodePool can launch a node for those pods right now" in kept(plan)
 
 
 def test_between_consolidation_searches_no_node_is_removed_and_last_reasons_are_reported() -> None:

@@ -199,7 +199,7 @@ def test_drain_evicts_only_non_job_pods_and_launches_capacity_only_for_them(why:
     plan = decide(world(draining(why, runner(), small("web"))))
     assert evicted(plan) == {"web"}
     assert [launch.pods for launch in plan.launches] == [("default/web",)]
-    assert any("can be removed when 1 pod has finished" in n.reason.message and not n.warning for n in plan.notices)
+    assert any("drain waits until 1 pod has finished" in n.reason.message and not n.warning for n in plan.notices)
 
 
 def test_drain_waits_for_job_after_manual_deletion_and_until_its_grace_period_after_spot_notice() -> None:

@@ -83,7 +83,7 @@ def test_hand_over_at_closing_time_evicts_the_old_pod_once_it_is_unready(reason,
 @pytest.mark.parametrize("reason", ["Closed", "Drifted"])
 def test_instance_drained_at_closing_time_is_not_retained_for_rollback(reason):
     plan = plan_of(reason, [], [web("b", created=NOW)], served=1)
-    is_way_back = any("in case the pod has to move back" in notice.reason.message for notice in plan.notices)
+    is_way_back = any("may need this node again" in notice.reason.message for notice in plan.notices)
     assert is_way_back is (reason != "Closed")
 
 

@@ -151,7 +151,8 @@ def test_next_replica_is_evicted_once_the_replacement_pod_gets_traffic():
     waiting = state(web("d", NEW, ready=20), seconds=34)
     assert (evicted(waiting), decide(waiting).next_at) == ([], at(35))
     assert (
-        "Draining: node i-00000000000000001 waits: pod default/b is not evicted until enough other replicas "
+        "Draining: node i-00000000000000001 cannot be removed yet: "
+        "pod default/b is not evicted until enough other replicas "
         "are serving" in told(waiting)
     )
     assert evicted(state(web("d", NEW, ready=20), seconds=35)) == ["b"]
@@ -644,7 +645,7 @@ def test_explain_names_the_hand_over_setting_only_where_it_is_missing():
 @pytest.mark.parametrize(
     ("fields", "said"),
     [
-        ({}, "pod default/a keeps serving until its replacement gets requests"),
+        ({}, "pod default/a keeps serving until its replacement receives traffic"),
         ({"instances": None}, "pod default/a has been handed over"),
     ],
     ids=["daemon", "no daemon"],
@@ -659,7 +660,7 @@ def test_status_names_a_handed_over_pod_once(fields, said):
 def test_handed_over_pod_runs_until_its_replacement_pod_gets_traffic():
     waiting = single(released(), web("b", NEW, ready=None, created=0), seconds=100)
     assert done(waiting) == []
-    assert "waits: pod default/a keeps serving until its replacement gets requests" in told(waiting)
+    assert "removed yet: pod default/a keeps serving until its replacement receives traffic" in told(waiting)
     assert evicted(single(released(), web("b", NEW, ready=100), seconds=114)) == []
     assert evicted(single(released(), web("b", NEW, ready=100), seconds=115, settings=DecisionSettings())) == ["a"]
 

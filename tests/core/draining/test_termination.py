@@ -308,7 +308,8 @@ def test_notice_names_the_pdb_that_blocks_a_drain_and_until_when() -> None:
     full = budget(min_available=PodCount(1))
     assert told(world(held, pdbs=(full,))) == "", "an evicted pod that starts elsewhere makes room"
     assert told(after(60, held, pdbs=(full,))) == (
-        f"node {ID} waits: PodDisruptionBudget default/web (minAvailable 1, 1 Ready) prevents the eviction of pod "
+        f"node {ID} cannot be removed yet: "
+        "PodDisruptionBudget default/web (minAvailable 1, 1 Ready) prevents the eviction of pod "
         "default/web-1; the eviction can proceed when more replicas are Ready; to delete the pod now: "
         "`kubectl delete pod -n default web-1` (this destroys the data in the pod's memory and emptyDirs)"
     )
@@ -318,7 +319,8 @@ def test_notice_names_the_pdb_that_blocks_a_drain_and_until_when() -> None:
     assert "maxUnavailable 0, 1 Ready" in found
     assert "this budget never allows an eviction" in found
     assert found.endswith(
-        "remaining pods are deleted starting at 2026-11-25 12:09:30 UTC, regardless of PodDisruptionBudgets"
+        "at 2026-11-25 12:09:30 UTC, Joinery starts deleting the pods that are still there, "
+        "regardless of PodDisruptionBudgets"
     )
 
 
@@ -326,7 +328,9 @@ def test_notice_names_a_pod_that_is_slow_to_terminate() -> None:
     about = meta("slow", namespace="default", deleted_at=NOW + timedelta(hours=1), deletion_grace_seconds=3600)
     slow = pod("slow", node=ID, meta=about)
     assert told(world(slow)) == ""
-    assert "pod default/slow is shutting down and has until 2026-11-25 13:00:00" in told(after(60, slow))
+    assert "pod default/slow is shutting down, and its grace period ends at 2026-11-25 13:00:00" in told(
+        after(60, slow)
+    )
     assert not any(notice.warning for notice in decide(after(3000, slow)).notices)
 
 

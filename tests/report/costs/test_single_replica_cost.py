@@ -43,7 +43,7 @@ def test_waste_is_what_a_smaller_node_would_save_and_the_fixes_are_listed() -> N
         "Pods block consolidation of 1 node costing $152 a month; about $114 is wasted on average.",
         (
             "  default/db (single): it has one replica, and Joinery can start the new pod before evicting the old one "
-            "only for a Deployment, so only the last resort below unblocks its node"
+            "only for a Deployment, so its node can be removed only if you accept downtime"
         ),
         (
             "As a last resort, accept that consolidation interrupts all single-replica workloads in the NodePool, "

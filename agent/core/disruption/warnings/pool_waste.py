@@ -14,10 +14,10 @@ from agent.core.disruption.blocking_workloads import (
     find_blocking_workloads,
 )
 from agent.core.disruption.methods.underutilization import UnderutilizationMethod
-from agent.core.disruption.warnings.fixes import silencing_advice
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.state.cluster import ClusterState
+from agent.model.commands import protect_nodes
 from agent.model.inputs.observations import BlockedSavings
 from agent.model.messages.quoting import shell_quote
 from agent.model.plan import Notice
@@ -48,10 +48,12 @@ def _waste_warning(
     title = (
         f"NodePool {pool.name} wastes about {format_monthly_price(wasted_per_hour)} on {pluralize(len(nodes), 'node')}"
     )
-    parts = [title, f"its blocked nodes cost {format_monthly_price(sum(node.price for node in nodes))} in total"]
+    subject = f"node {nodes[0].node.name}" if len(nodes) == 1 else "these nodes"
+    price = format_monthly_price(sum(node.price for node in nodes))
+    parts = [title, f"consolidating {subject} (full price: {price}) would save that amount, but is blocked"]
 
     workloads = find_blocking_workloads(cluster, nodes[:_MAX_NODES_ANALYZED])
-    parts += workloads.describe()
+    parts += workloads.explain()
     if len(nodes) > _MAX_NODES_ANALYZED:
         parts.append(
             f"these are the workloads of the {_MAX_NODES_ANALYZED} most wasteful nodes; to see all: `joinery cost`"
@@ -61,7 +63,7 @@ def _waste_warning(
     # Of the blockers that the list of workloads leaves out, show the worst node's.
     for candidate, blocker in blocked_nodes:
         if not _is_listed_as_workload(blocker):
-            parts.append(f"node {candidate.node.name} is not removed: {blocker.message}")
+            parts.append(f"node {candidate.node.name} is kept: {blocker.message}")
             break
 
     if waste.is_from_jobs:
@@ -74,7 +76,10 @@ def _waste_warning(
     if len(nodes) > 1:
         parts.append(f"to see each node: `joinery explain nodepool/{shell_quote(pool.name)}`")
     worst_node_names = [candidate.node.name for candidate in nodes[:_MAX_NODES_IN_COMMAND]]
-    parts.append(silencing_advice(*worst_node_names))
+    kept = "the node" if len(nodes) == 1 else pluralize(len(worst_node_names), "node")
+    parts.append(
+        f"or, to stop consolidating and updating {kept} and silence this warning: {protect_nodes(*worst_node_names)}"
+    )
 
     reason = Reason("NodeKept", "; ".join(parts), quoted=Reason(UnderutilizationMethod.reason, title))
     return Notice("NodePool", pool.name, reason, uid=pool.meta.uid, wasted_nano_usd=wasted_per_hour)

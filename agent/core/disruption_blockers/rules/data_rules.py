@@ -65,9 +65,10 @@ def blocked_by_pod_data(cluster: ClusterState, candidate: Candidate) -> Disrupti
     owners = [cluster.disposable.owner_of(data_pod) for data_pod in pods]
     first_owner, *other_owners = dict.fromkeys(owners)  # without duplicates
     others = f", and so may {', '.join(map(str, other_owners))}" if other_owners else ""
+    price = f" ({format_monthly_price(candidate.price)})" if candidate.price else ""
     message = (
-        f"{first_owner} may have data that eviction would destroy (it has {sign_of_data(cluster, pod)}){others}"
-        f"{_describe_monthly_price(candidate)}; copy the data to a volume or, to allow its loss: "
+        f"{first_owner} may have data that eviction would destroy (it uses {sign_of_data(cluster, pod)}){others}"
+        f", so the node{price} is kept; move the data to a PersistentVolume or, to accept its loss: "
         f"{mark_disposable_commands(cluster, pods)}"
     )
     return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.DATA, cause=pod_data_cause(cluster, pod))

@@ -164,5 +164,8 @@ def blocked_by_cordon(cluster: ClusterState, candidate: Candidate) -> Disruption
     until = candidate.idle_since + _REBOOT_TIMEOUT
     if now >= until:
         return None
-    message = f"someone else cordoned it, perhaps for a reboot; Joinery waits until {format_time(until, now)}"
+    message = (
+        "someone else cordoned it, perhaps for a reboot; "
+        f"Joinery waits until {format_time(until, now)} before it considers removing the node"
+    )
     return DisruptionBlocker(f"Node {node.name}", message, BlockerKind.CORDON, until)

@@ -17,7 +17,7 @@ from agent.core.disruption_blockers.candidates import Candidate, all_pods_of
 from agent.core.disruption_blockers.recently_moved_pods import movable_again_at
 from agent.core.disruption_blockers.switchovers import failed_switchover_of
 from agent.core.disruption_blockers.unmovable_pods import first_bare_pod
-from agent.core.draining.delay_warnings import describe_unfinished_work, endless_work_advice
+from agent.core.draining.delay_warnings import describe_finished_pods, endless_work_advice
 from agent.core.draining.evictions.awaited_pods import must_stop_before_termination
 from agent.core.draining.evictions.removal import STUCK_AFTER
 from agent.core.draining.hand_overs import separation_waits
@@ -115,8 +115,8 @@ def blocked_by_unrepeatable_work(cluster: ClusterState, candidate: Candidate) ->
         return None
     advice = endless_work_advice(candidate.must_finish_pods, cluster.snapshot.now)
     message = (
-        f"it {describe_unfinished_work(candidate.must_finish_pods)}: "
-        f"an eviction would abort that work permanently{advice}"
+        f"it is kept until {describe_finished_pods(candidate.must_finish_pods)}, "
+        f"because nothing would rerun such a pod after an eviction{advice}"
     )
     return DisruptionBlocker(
         f"Pod {candidate.must_finish_pods[0].key}", message, BlockerKind.WORK, cause=DowntimeCause.RUNS_ONCE
@@ -128,7 +128,10 @@ def blocked_by_long_job(cluster: ClusterState, candidate: Candidate) -> Disrupti
     if not candidate.long_job_pods:
         return None
     advice = endless_work_advice(candidate.long_job_pods, cluster.snapshot.now)
-    message = f"it {describe_unfinished_work(candidate.long_job_pods)}: an eviction would discard the progress{advice}"
+    message = (
+        f"it is kept until {describe_finished_pods(candidate.long_job_pods)}, "
+        f"because an eviction would discard the progress{advice}"
+    )
     return DisruptionBlocker(
         f"Pod {candidate.long_job_pods[0].key}", message, BlockerKind.WORK, cause=DowntimeCause.RETRIED
     )

@@ -39,8 +39,10 @@ def blocked_by_only_replica(cluster: ClusterState, candidate: Candidate) -> Disr
 
     pod = blocking_pods[0]
     advice = _advice_for_only_replicas(cluster, candidate, blocking_pods)
-    price = f"; the node costs ${candidate.price / 1e9:.4f}/h" if candidate.price else ""  # from billionths
-    message = f"{single_replica_advice.describe_only_replica(cluster, pod)}{price}; {advice}"
+    price = f" (${candidate.price / 1e9:.4f}/h)" if candidate.price else ""  # from billionths
+    message = (
+        f"{single_replica_advice.describe_only_replica(cluster, pod)}; the node{price} is therefore kept; {advice}"
+    )
     return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.ONLY_REPLICA, cause=causes[0])
 
 

@@ -67,7 +67,7 @@ def _pool_warning(cluster: ClusterState, pool: str, nodes: Sequence[_StuckNode])
     more = f", and {pluralize(len(other_causes), 'other pod')} cannot be evicted either" if other_causes else ""
     selection = node_names if len(node_names) <= _MAX_NODES_IN_COMMAND else ["-l", f"{names.NODEPOOL}={pool}"]
     message = (
-        f"NodePool {pool} was deleted, but keeps {pluralize(len(node_names), 'node')}{cost}, because "
+        f"NodePool {pool} was deleted, but Joinery keeps {len(node_names)} of its nodes running{cost}, because "
         f"{first_cause}{more}; to keep the pods running, reapply the NodePool and its EC2NodeClass, or apply another "
         f"NodePool that fits the pods; to stop the pods and remove the nodes: {delete_node_command('node', *selection)}"
     )

@@ -44,7 +44,11 @@ def _forced_deletions(drain: Drain, now: datetime) -> Iterator[DeletePod]:
     deadline = drain.disruption.deadline
     if deadline is None:
         return
-    reason = Reason("ClaimDeleted", f"the termination deadline of NodeClaim {drain.claim_name} is {deadline:%H:%M:%S}")
+    message = (
+        f"the pod is deleted regardless of PodDisruptionBudgets, because NodeClaim {drain.claim_name} has a "
+        f"termination deadline of {deadline:%H:%M:%S} UTC"
+    )
+    reason = Reason("ClaimDeleted", message)
     for pod in sorted(drain.pods_to_wait_for, key=lambda pod: pod.key):
         delete_at = deletion_time(drain.disruption, pod)
         if delete_at is None or now < delete_at or pod in drain.spared_pods:

@@ -130,7 +130,7 @@ def _wait_for_replacement(
     """Return the wait until a replacement gets requests. ``serves_at`` is when one will, if that is known."""
     command = f"`kubectl describe replicaset -n {shell_quote(pod.meta.namespace)} {shell_quote(pod.released_from)}`"
     message = (
-        f"pod {pod.key} keeps serving until its replacement gets requests (to check on the replacement: {command})"
+        f"pod {pod.key} keeps serving until its replacement receives traffic; to check on the replacement: {command}"
     )
     ends_by_itself = serves_at is not None
     # ``failing_replacement_pods`` warns about an unready replacement.
@@ -140,7 +140,7 @@ def _wait_for_replacement(
 
 
 def _wait_for_rollout(cluster: ClusterState, drain: Drain, pod: Pod, deployment: Workload) -> DrainBlocker:
-    message = f"pod {pod.key} keeps serving until a new pod of Deployment {deployment.meta.name} gets requests"
+    message = f"pod {pod.key} keeps serving until a new pod of Deployment {deployment.meta.name} receives traffic"
     return DrainBlocker(message, overdue_at=_overdue_at(cluster, drain, pod))
 
 

@@ -48,10 +48,10 @@ def _advice_during_drain(cluster: ClusterState, claim: NodeClaim, node_name: str
     clauses = [f"its old node {node_name} still runs"]
     if can_undo_deletion(cluster, claim):
         undo_deletion = annotate("nodeclaim", claim.name, f"{names.UNDO_DELETION}=true")
-        clauses += [f"to roll back, keep that node: {undo_deletion}", *_reschedule_advice(replacement)]
+        clauses += [f"to roll back, first keep that node: {undo_deletion}", *_reschedule_advice(replacement)]
     if stop_advice := _stop_old_pod_advice(cluster, replacement):
         return clauses + stop_advice  # deleting the Node would not stop that pod
-    return [*clauses, f"to remove the old node: {delete_node_command('node', node_name)}"]
+    return [*clauses, f"to give up the old node and remove it instead: {delete_node_command('node', node_name)}"]
 
 
 def _reschedule_advice(replacement: Pod) -> list[str]:

@@ -49,14 +49,13 @@ def _replacement_blocker(cluster: ClusterState, drain: Drain, replicas: Workload
             # The user has ordered the removal, and the plan has no node for the pod. Keeping this one would not help.
             return None
         return DrainBlocker(
-            f"the replacement pod {unready_pod.key} is not ready yet, so the node is kept in case the pod has to move "
-            "back"
+            f"the replacement pod {unready_pod.key} is not ready yet, and the workload may need this node again"
         )
 
     if replicas.lacks_replacement:
         message = (
-            "an evicted pod has not been recreated (for the cause, see `kubectl get events -A`), so the node is kept "
-            f"in case the pod has to move back; to remove the node: {delete_node_command('node', drain.node.name)}"
+            "an evicted pod has not been recreated (for the cause, see `kubectl get events -A`), and its workload "
+            f"may need this node again; to remove the node anyway: {delete_node_command('node', drain.node.name)}"
         )
         # This blocker has to warn, because ``stalled_move_warnings`` has no pod to attach a warning to.
         return DrainBlocker(message, overdue_at=last_change(replicas, drain.began_at) + wait_timeout(cluster))
@@ -69,8 +68,8 @@ def _replacement_blocker(cluster: ClusterState, drain: Drain, replicas: Workload
             if cluster.snapshot.now < trusted_at:
                 return DrainBlocker(
                     (
-                        f"the replacement pod {pod.key} has just started, so the node is kept briefly in case the pod "
-                        "has to move back"
+                        f"the replacement pod {pod.key} has just started, and if it fails, the workload "
+                        "may need this node again"
                     ),
                     next_at=trusted_at,
                 )

@@ -47,8 +47,8 @@ def step_after_drain(cluster: ClusterState, claim: NodeClaim, drain: Drain, inst
         # EC2 has announced the termination well ahead, as when a capacity reservation expires. The wait ends
         # ``SPOT_NOTICE`` before the deadline, which the message rounds up to three minutes.
         data_blocker = DrainBlocker(
-            "the instance keeps running until three minutes before EC2's deadline, so that you can copy the data off "
-            "its disk"
+            "it has local data; copy that off its disk now, because Joinery terminates the instance about three "
+            "minutes before the termination that EC2 has announced"
         )
         return ReconcileResult(notices=delay_warnings.drain_notices(cluster, drain, [data_blocker]), next_at=deadline)
 
@@ -73,7 +73,7 @@ def _wait_for_detachment_step(
     actions = (*set_condition(claim, "Drained", "True"), *set_volumes_detached(claim, attachments, now))
     waiting_since = claim.changed_at("VolumesDetached")
     advice = why_detachment_is_stuck(cluster, attachments) or (
-        "if EC2 does not detach an EBS volume, terminate the instance to free the volume: "
+        "if an EBS volume is still attached after several more minutes, terminate the instance to free it: "
         f"{terminate_instances(cluster.snapshot.cluster.region, instance.id)}"
     )
     notices: tuple[Notice, ...] = ()

@@ -31,10 +31,12 @@ def target_node_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> DrainB
 def _describe_wait(cluster: ClusterState, drain: Drain, pod: Pod) -> str:
     failure = drain.placements.unschedulable.get(pod.key)
     message = (
-        f"pod {pod.key} has no other node to run on: {failure}" if failure else f"pod {pod.key} waits for a new node"
+        f"pod {pod.key} has no other node to run on: {failure}"
+        if failure
+        else f"pod {pod.key} needs a new node to be ready for it"
     )
     if launch_error := drain.placements.launch_errors.get(pod.key):
-        message += f", whose launch EC2 rejected: {launch_error}"
+        message += f", but EC2 rejected the launch: {launch_error}"
 
     if cluster.snapshot.configmap.paused:
         return f"{message}; Joinery is paused, and launches no more nodes until you run: `joinery resume`"

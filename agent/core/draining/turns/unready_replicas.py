@@ -76,7 +76,7 @@ def _recovering_replica_blocker(
         return None  # it was broken long before the drain
 
     replicas = replicas_of(cluster, pod.owner_uid)
-    message = f"pod {pod.key} has stopped being ready, and may recover"
+    message = f"pod {pod.key} is no longer ready, and Joinery waits to see whether it recovers"
     if replicas.lacks_replacement:
         return DrainBlocker(message)  # another pod's replacement does not work, so this pod's might not either
     if (blocker := target_node_blocker(cluster, drain, pod)) is not None:

@@ -38,7 +38,7 @@ def test_node_with_data_is_not_removed_until_last_minutes_of_reservation(pods, r
 
 
 def test_node_with_data_and_no_pods_reports_why_it_waits():
-    assert any("you can copy the data off its disk" in notice.reason.message for notice in plan_for([]).notices)
+    assert any("local data; copy that off its disk now" in notice.reason.message for notice in plan_for([]).notices)
 
 
 def test_node_deleted_by_user_or_with_disposable_data_is_terminated_immediately():
