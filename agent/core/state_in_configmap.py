@@ -99,7 +99,13 @@ def plan_state_write(plan: Plan) -> tuple[WriteHolds, ...]:
     if plan.in_process_state.is_peak_memory_unwritten:
         peaks = msgspec.json.encode(peaks_to_store(plan.in_process_state.peak_memory)).decode()
     action = WriteHolds(
-        reason=Reason("StatusChanged", "the stored back-offs or pending decisions have changed"),
+        reason=Reason(
+            "StatusChanged",
+            (
+                "Joinery saves its updated state (such as retry delays and pods' peak memory usage) in its ConfigMap, "
+                "so that it survives a restart; this is routine and needs no action"
+            ),
+        ),
         instances=plan.stored.orphans_awaiting_user,
         backoffs=_to_json(plan.stored.backoffs),
         at_risk=_to_json(plan.stored.at_risk),

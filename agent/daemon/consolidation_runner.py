@@ -95,8 +95,8 @@ def _describe_failure(return_code: int, stderr: str) -> str:
     # Native code aborts when an allocation fails, and the kernel's OOM killer sends SIGKILL.
     if last_line.startswith("MemoryError") or -return_code in {signal.SIGABRT, signal.SIGKILL}:
         return (
-            f"memory ran out: either the search exceeded its limit of {MEMORY_MIB} MiB, or the daemon's host or "
-            "container has too little free memory"
+            "memory ran out while Joinery looked for nodes to consolidate: that process reached its limit of "
+            f"{MEMORY_MIB} MiB, or the daemon's host or container is short of memory; check the free memory there"
         )
     if return_code < 0:
         return f"its process was killed by signal {-return_code}"
@@ -192,8 +192,8 @@ class ConsolidationRunner:
         notices = plan.notices
         if self._failure:
             message = (
-                "nodes that run pods are currently not consolidated: the consolidation search failed, because "
-                f"{self._failure}"
+                "consolidation of nodes that run pods is paused: the search for cheaper nodes failed, because "
+                f"{self._failure}; Joinery tries again automatically"
             )
             reason = Reason("PlanFault", message)
             notices = (*notices, Notice("Namespace", NAMESPACE, reason, namespace=NAMESPACE))

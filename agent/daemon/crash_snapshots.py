@@ -95,7 +95,7 @@ def _bug_notice(bug: InternalError) -> Notice:
     """Return the notice that reports a bug, with the command that reproduces it if a snapshot was saved."""
     replay_hint = f"; to reproduce it: `joinery plan --snapshot {shell_quote(bug.file)}`" if bug.file else ""
     message = (
-        "one step of Joinery's last planning cycle failed, which is a bug in Joinery that you should report; the "
-        f"other steps continue to run. {bug.part}: {bug.message}{replay_hint}"
+        f"a bug in Joinery made the planning step for {bug.part} fail in the last cycle; the other steps "
+        f"continue to run; please report the bug with this detail: {bug.message}{replay_hint}"
     )
     return Notice("Namespace", NAMESPACE, Reason("PlanFault", message), namespace=NAMESPACE)

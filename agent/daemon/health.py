@@ -130,5 +130,10 @@ def problems_from_errors(errors: Mapping[str, str]) -> Iterator[Problem]:
     """
     for name, error in sorted(errors.items()):
         title = f"{name} fails"
-        message = f"{title}: {error}; the daemon keeps trying; see on {socket.gethostname()}: `journalctl -u joinery`"
+        job = name.removeprefix("the job ")
+        subject = name if job == name else f"the daemon's background job {job!r}"
+        message = (
+            f"{subject} fails with this error: {error}; the daemon keeps trying; for details, run on host "
+            f"{socket.gethostname()}: `journalctl -u joinery`"
+        )
         yield Problem("Daemon", name, JOB_FAILING, message, title=title)

@@ -147,7 +147,8 @@ def _render(family: str, facts: JoinFacts, options: RenderOptions, values: dict[
     if family not in _PACKAGE_MANAGERS:
         known = ", ".join(sorted(_PACKAGE_MANAGERS))
         raise UserDataRenderError(
-            f"amiFamily {family} installs no packages, so there is nothing to bake; use one of {known}"
+            f"amiFamily {family} needs no prebuilt AMI from Joinery, which installs no packages on it at boot; "
+            f"baking an AMI applies only to {known}"
         )
     bake_values = {
         "bake": True,

@@ -9,6 +9,7 @@ A user can override any template with a file of the same name in the directory o
 
 import functools
 import shlex
+import traceback
 from collections.abc import Mapping
 from importlib import resources
 from pathlib import Path
@@ -64,7 +65,14 @@ def render_user_template(text: str, values: Mapping[str, object]) -> str:
     try:
         return environment.from_string(text).render(values)
     except Exception as e:  # a template can raise anything, which must affect only its own class
-        raise UserDataRenderError(f"userData is not a valid Jinja template: {_message_with_line(e)}") from e
+        problem = (
+            "it nests too deeply, or a macro calls itself without end"
+            if isinstance(e, RecursionError)
+            else _message_with_line(e)
+        )
+        raise UserDataRenderError(
+            f"the Jinja template in userData cannot be rendered: {problem}; correct spec.userData of the EC2NodeClass"
+        ) from e
 
 
 @functools.lru_cache(maxsize=4)
@@ -120,9 +128,16 @@ def _shell_quote(value: object) -> str:
         return str(value)
     if isinstance(value, StrictUndefined):
         return str(value)  # raises an UndefinedError that names the variable
-    raise TypeError(f"a {type(value).__name__} cannot be printed into a script; use the filter json")
+    raise TypeError(
+        f"an expression yields a {type(value).__name__}, which cannot be printed into a script; turn it into "
+        "text with a Jinja filter such as join or string"
+    )
 
 
 def _message_with_line(error: Exception) -> str:
     line = getattr(error, "lineno", None)
+    # Only syntax errors have ``lineno``. For other errors, Jinja adds the template's lines to the traceback.
+    for frame, frame_line in traceback.walk_tb(error.__traceback__):
+        if frame.f_code.co_filename == "<template>":
+            line = frame_line
     return f"{error} (line {line})" if line else str(error)

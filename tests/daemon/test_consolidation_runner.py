@@ -51,8 +51,8 @@ def test_a_process_that_needs_too_much_memory_ends_and_says_so() -> None:
     done = subprocess.run([sys.executable, "-c", code], input=large, capture_output=True, cwd=SOURCE, check=False)
     assert (
         _describe_failure(done.returncode, done.stderr.decode())
-        == "memory ran out: either the search exceeded its limit of 512 MiB, or the daemon's host or container has "
-        "too little free memory"
+        == "memory ran out while Joinery looked for nodes to consolidate: that process reached its limit of 512 MiB, "
+        "or the daemon's host or container is short of memory; check the free memory there"
     )
 
 
@@ -169,7 +169,7 @@ def test_failed_search_is_reported_and_retried_later() -> None:
     daemon = Daemon(SearchFailed("its process was killed"))
     daemon.cycle(FLEET)
     (notice,) = daemon.cycle(FLEET).notices
-    assert "nodes that run pods are currently not consolidated" in notice.reason.message
+    assert "consolidation of nodes that run pods is paused" in notice.reason.message
     assert "its process was killed" in notice.reason.message
     daemon.cycle(FLEET, PAUSE_AFTER_FAILURE)
     assert daemon.asked == 2

@@ -98,8 +98,8 @@ def _with_unsupported_pods(snapshot: Snapshot, pod_keys: Collection[PodKey]) -> 
     if not pod_keys:
         return snapshot
     reason = (
-        f"kube-scheduler supports requests for {DEVICE_CLASS_RESOURCE_PREFIX}… from Kubernetes 1.36 on; "
-        "use a ResourceClaim instead"
+        f"the pod requests a {DEVICE_CLASS_RESOURCE_PREFIX}… resource, which needs Kubernetes 1.36 or later, "
+        "and this cluster appears to be older; request the device with a ResourceClaim instead"
     )
     pods = (replace(pod, device_failure=reason) if pod.key in pod_keys else pod for pod in snapshot.pods)
     return replace(snapshot, pods=tuple(pods))

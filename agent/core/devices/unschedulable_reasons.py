@@ -67,8 +67,8 @@ def _why_request_fails(
     if not large_enough:
         capacities = " and ".join(name for name, _ in request.capacity)
         return (
-            f"no instance type is known to have a device with as much {capacities} as the ResourceClaim asks for in "
-            "capacity.requests"
+            f"the pod's ResourceClaim asks for more {capacities} (in capacity.requests) than any matching device "
+            f"of DeviceClass {request.device_class} has on the instance types that Joinery knows; request less"
         )
 
     tolerated = {device for device in large_enough if tolerates(request.tolerations, device.taints)}
@@ -107,7 +107,10 @@ def _why_selector_fails(selector: str, devices: Sequence[Device], matches: Match
     selector_on_one_line = " ".join(selector.split())
     for failure in failures:
         if failure.error:
-            return f"its selector `{selector_on_one_line}` cannot be evaluated: {failure.error}"
+            return (
+                f"the CEL selector `{selector_on_one_line}` in the pod's ResourceClaim cannot be evaluated: "
+                f"{failure.error}; correct the selector in the ResourceClaim or its template"
+            )
     return f"no instance type is known to have a device for which the CEL selector `{selector_on_one_line}` is true"
 
 

@@ -74,6 +74,9 @@ def _exclusion_reason(cluster: ClusterState, pod: Pod, worker: Node, pool: NodeP
         f"its workload reads the hostPath {pod.read_only_host_path} on fixed worker {worker.name}, and the userData "
         f"of EC2NodeClass {pool.node_class} does not mention that path"
     )
-    advice = f"create the files in that userData; {opt_out_advice(cluster, pod)}"
-    message = f"{cause}, so a new node would lack those files; {advice}"
+    message = (
+        f"the pod needs the hostPath {pod.read_only_host_path} from node {worker.name}, and new nodes would "
+        f"lack those files: the userData of EC2NodeClass {pool.node_class} does not mention that path; create "
+        f"the files in that userData; {opt_out_advice(cluster, pod)}"
+    )
     return Reason("FailedScheduling", message, brief=cause)

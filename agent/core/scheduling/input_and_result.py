@@ -152,10 +152,11 @@ class SchedulingInput(msgspec.Struct, frozen=True):
             return self.known_unschedulable.get(pod.key)
         # Joinery does support ResourceClaims (DRA). They are listed as unsupported only while it cannot read them.
         if pod.device_claims and pod.unsupported == (RESOURCE_CLAIMS_FIELD,):
-            advice = (
-                "reading ResourceClaims needs Kubernetes 1.34 or later, and the permissions that joinery install grants"
+            message = (
+                "the pod's ResourceClaims cannot be read at present, so Joinery launches no node for it; check that "
+                "Kubernetes is 1.34 or later, and that Joinery has the RBAC permissions that joinery install grants"
             )
-            return Reason("UnsupportedConstraint", f"its {RESOURCE_CLAIMS_FIELD} cannot be read at present; {advice}")
+            return Reason("UnsupportedConstraint", message)
         fields = ", ".join(pod.unsupported)
         message = f"Joinery does not support pods with {fields}, so no node is launched for this pod"
         return Reason("UnsupportedConstraint", message)

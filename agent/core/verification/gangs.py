@@ -43,8 +43,8 @@ def check_gangs_can_start(gangs: Iterable[Gang], result: SchedulingResult) -> No
         schedulable_count = gang.count_placed(placed_or_delayed)
         if schedulable_count < gang.needed:
             message = (
-                f"the plan would launch nodes for gang {gang.name}, but only for {schedulable_count} of {gang.needed} "
-                "pods that must start together"
+                f"Joinery rejected its own plan: pod group {gang.name} needs {gang.needed} pods to start together, but "
+                f"the planned nodes have room for only {schedulable_count}"
             )
             raise PlanInvalid(message, gang.pods)
 
@@ -58,4 +58,7 @@ def check_gangs_not_split(cluster: ClusterState, removed_nodes: Collection[str])
     for gang_name, node_names in running_gangs(cluster).items():
         removed_count = sum(name in removed_nodes for name in node_names)
         if 0 < removed_count < len(node_names):
-            raise PlanInvalid(f"gang {gang_name} would lose {removed_count} of its {len(node_names)} nodes")
+            raise PlanInvalid(
+                f"Joinery rejected its own plan: consolidation would remove {removed_count} of the {len(node_names)} "
+                f"nodes of pod group {gang_name}, whose pods can only run together"
+            )

@@ -85,13 +85,17 @@ class _NewNode:
         total_requests = Resources.total(map(requests_with_pod_slot, pods))
         if not total_requests.fits_in(self._guaranteed_capacity):
             raise PlanInvalid(
-                f"launch {launch.id}: its pods do not fit on every instance type that EC2 may choose for the node"
+                f"Joinery rejected its own plan: the pods for a new node of NodePool {launch.draft.pool} do not fit on "
+                "at least one of the instance types that EC2 may choose"
             )
 
 
 def _check_taints(launch: Launch, pod: Pod) -> None:
     if (taint := first_untolerated_taint(pod.tolerations, launch.draft.taints)) is not None:
-        raise PlanInvalid(f"launch {launch.id}: pod {pod.key} does not tolerate {taint.key}")
+        raise PlanInvalid(
+            f"Joinery rejected its own plan: a new node of NodePool {launch.draft.pool} would have the taint "
+            f"{taint.key}, which pod {pod.key} does not tolerate"
+        )
 
 
 def _check_labels(launch: Launch, model: NewNodeModel, pod: Pod) -> None:
@@ -102,7 +106,10 @@ def _check_labels(launch: Launch, model: NewNodeModel, pod: Pod) -> None:
     meets = might_meet if pod.is_daemonset_pod else surely_meets
     for type_name in launch.instance_types:
         if not meets(model.possible_labels(type_name), alternatives):
-            raise PlanInvalid(f"launch {launch.id}: pod {pod.key} may not run on {type_name}")
+            raise PlanInvalid(
+                f"Joinery rejected its own plan: a new node of NodePool {launch.draft.pool} could be a {type_name}, "
+                f"whose labels may not meet the requirements of pod {pod.key}"
+            )
 
 
 class _OfferingChecker:
@@ -116,7 +123,10 @@ class _OfferingChecker:
         )
         is_launchable = (model, planned) in self._launchable or self._is_launchable(model, planned)
         if not is_launchable or launch.instance_type not in launch.instance_types:
-            raise PlanInvalid(f"launch {launch.id}: the expected offering does not exist")
+            raise PlanInvalid(
+                f"Joinery rejected its own plan: a new node of NodePool {launch.draft.pool} cannot be launched as "
+                f"planned ({launch.instance_type}, {launch.capacity_type}, {launch.zone}) at the expected price"
+            )
         self._launchable.add((model, planned))
 
     def _is_launchable(self, model: NewNodeModel, planned: _PlannedOffering) -> bool:
@@ -137,7 +147,10 @@ def _guaranteed_capacity(launch: Launch, model: NewNodeModel) -> Resources:
     for type_name in launch.instance_types:
         capacity = model.capacity_after_daemonsets(type_name)
         if capacity is None:
-            raise PlanInvalid(f"launch {launch.id}: {type_name} is not offered as required")
+            raise PlanInvalid(
+                f"Joinery rejected its own plan: a new node of NodePool {launch.draft.pool} lists the instance type "
+                f"{type_name}, which is not offered as that node requires"
+            )
         capacities.append(capacity)
     return smallest_amounts(capacities)
 

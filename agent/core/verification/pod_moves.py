@@ -56,7 +56,10 @@ def check_pods_rescheduled(
         else:
             lacks_target = placement.node in removed_nodes
         if lacks_target and needs_replacement_capacity(cluster, pod):
-            raise PlanInvalid(f"pod {pod.key} has no target node once node {pod.node_name} is removed", [pod.key])
+            raise PlanInvalid(
+                f"node {pod.node_name} is not removed, because pod {pod.key} would have no other node to run on",
+                [pod.key],
+            )
     _check_attach_limits(cluster, placements, moving_pods)
 
 
@@ -128,8 +131,8 @@ def check_replacements_cheaper(cluster: ClusterState, current_price: int, launch
         current_usd = current_price / 1e9
         worst_case_usd = worst_case_price / 1e9
         message = (
-            f"the replacements for nodes that cost ${current_usd:.4f}/h could cost ${worst_case_usd:.4f}/h, which "
-            "saves nothing"
+            f"the nodes are kept: they cost ${current_usd:.4f}/h, and their replacements could cost "
+            f"${worst_case_usd:.4f}/h"
         )
         raise PlanInvalid(message, pods)
 
@@ -146,5 +149,5 @@ def _highest_price(cluster: ClusterState, launch: Launch) -> int:
             if is_offering_allowed(requirements, offering):
                 prices.append(offering.price_nano_usd)
     if not prices:
-        raise PlanInvalid(f"launch {launch.id} has no instance type left", launch.pods)
+        raise PlanInvalid(f"a replacement node of NodePool {launch.draft.pool} has no instance type left", launch.pods)
     return max(prices)

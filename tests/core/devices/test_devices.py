@@ -107,7 +107,7 @@ def test_claim_launches_cheapest_type_that_satisfies_it(tmp_path: Path, devices:
         (request(derivedAttributes=[{"name": "derived/a", "expression": "1"}]), "derivedAttributes"),
         (
             request(capacity={"requests": {"memory": "1Ti"}}),
-            "with as much memory as the ResourceClaim asks for in capacity.requests",
+            "ResourceClaim asks for more memory (in capacity.requests) than any matching device",
         ),
         (request(f"{ATTRIBUTES}.architecture == 'Ampere' && {ATTRIBUTES}.index == 0"), "selects devices by index"),
         (request(f"{ATTRIBUTES}.architecture == 'Pascal'"), "no instance type is known to have a device for which"),
@@ -275,7 +275,7 @@ def test_device_class_extended_resource_launches_node_only_if_scheduler_supports
     there = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "fixed"}}
     asking = claiming("p", **{f"deviceclass.resource.kubernetes.io/{NVIDIA}": "1"})
     answer = plan(tmp_path, there | {"status": {"nodeInfo": {"kubeletVersion": version}}}, asking)
-    assert (len(bought(answer)), "from Kubernetes 1.36 on" in refusals(answer)) == (nodes, not nodes)
+    assert (len(bought(answer)), "needs Kubernetes 1.36 or later" in refusals(answer)) == (nodes, not nodes)
 
 
 def test_an_overlay_describes_the_devices_of_another_driver(tmp_path: Path) -> None:

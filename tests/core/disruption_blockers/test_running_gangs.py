@@ -81,7 +81,7 @@ def test_plan_check_rejects_disrupting_only_some_nodes_of_a_gang() -> None:
     nodes = workers(3)
     cluster = ClusterState.of(world(*nodes))
     check_gangs_not_split(cluster, {one.node.name for one in nodes})
-    with pytest.raises(PlanInvalid, match="gang default/train would lose 1 of its 3 nodes"):
+    with pytest.raises(PlanInvalid, match="would remove 1 of the 3 nodes of pod group default/train"):
         check_gangs_not_split(cluster, {nodes[0].node.name})
 
 

@@ -201,7 +201,7 @@ def test_verifier_rejects_a_launch_that_allows_a_zone_where_the_daemonset_does_n
     draft = msgspec.structs.replace(launch.draft, requirements=rest)
     spoilt = msgspec.structs.replace(found, launches=(msgspec.structs.replace(launch, draft=draft),))
     assert spoilt.placements == (Placement(PodKey("default/web"), launch=0),)
-    with pytest.raises(PlanInvalid, match="do not fit on every instance type that EC2 may choose"):
+    with pytest.raises(PlanInvalid, match="do not fit on at least one of the instance types that EC2 may choose"):
         verify(asked, spoilt)
 
 

@@ -96,7 +96,7 @@ def test_pod_with_missing_pvc_is_unschedulable() -> None:
         ),
         (
             {"volume_claims": (bound("data", "pv", phase="Lost"),), "volumes": (volume("pv"),)},
-            "its PersistentVolumeClaim default/data has lost the PersistentVolume pv",
+            "its PersistentVolumeClaim default/data is Lost: the PersistentVolume pv exists, but is no longer bound",
         ),
         ({"volume_claims": (unbound("data", ""),)}, "has no StorageClass"),
         ({"volume_claims": (unbound("data", None),)}, "has no StorageClass"),

@@ -24,7 +24,7 @@ def test_every_pod_of_a_removed_node_needs_a_target_node_that_is_not_removed() -
     cluster, going = ClusterState.of(world(KEPT, GONE)), {GONE.node.name}
     check_pods_rescheduled(cluster, going, sent(Placement(GONE.pods[0].key, node=KEPT.node.name)))
     for wrong in ((), (Placement(GONE.pods[0].key, node=GONE.node.name),)):
-        with pytest.raises(PlanInvalid, match=r"pod default/b has no target node once node \S+ is removed") as found:
+        with pytest.raises(PlanInvalid, match=r"node \S+ is not removed, .* default/b would have no other") as found:
             check_pods_rescheduled(cluster, going, sent(*wrong))
         assert found.value.pods == (GONE.pods[0].key,)
 
@@ -43,7 +43,7 @@ def test_replacement_must_be_cheaper_whichever_offering_ec2_picks() -> None:
     check_replacements_cheaper(cluster, 450_000_000, [launch])
     anywhere = tuple(r for r in launch.draft.requirements if r.key != names.ZONE)
     draft = msgspec.structs.replace(launch.draft, requirements=anywhere)
-    with pytest.raises(PlanInvalid, match=r"that cost \$0.4500/h could cost \$0.9000/h"):
+    with pytest.raises(PlanInvalid, match=r"they cost \$0.4500/h, and their replacements could cost \$0.9000/h"):
         check_replacements_cheaper(cluster, 450_000_000, [msgspec.structs.replace(launch, draft=draft)])
-    with pytest.raises(PlanInvalid, match="launch 0 has no instance type left"):
+    with pytest.raises(PlanInvalid, match="node of NodePool workers has no instance type left"):
         check_replacements_cheaper(cluster, 450_000_000, [msgspec.structs.replace(launch, instance_types=())])

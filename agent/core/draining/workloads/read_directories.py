@@ -87,7 +87,7 @@ def _missing_directory_warning(cluster: ClusterState, reader: DirectoryReader, p
 def opt_out_advice(cluster: ClusterState, pod: Pod) -> str:
     """Return advice on how to tell Joinery that the pod can run on new nodes after all."""
     return (
-        "if new nodes get the files in another way, or the pod needs none, turn off this check: "
+        "if new nodes get the files in another way, or the pod needs none, mark the existing files as disposable: "
         f"{read_directory_opt_out_command(pod, cluster.disposable)}"
     )
 

@@ -61,8 +61,8 @@ class PinnedPodExplainer:
         node_names = ", ".join(requirements[0].values)
         return (
             f"its volume (PersistentVolumeClaim {pvc_names}) was on node {node_names}, which no longer exists; to "
-            "discard its data and get a new volume, delete the PVC: "
-            f"{delete_volume_claims(pod.meta.namespace, *pod.claims)} and then the pod"
+            "discard its data and get a new volume, delete first the PVC and then the pod; to delete the PVC: "
+            f"{delete_volume_claims(pod.meta.namespace, *pod.claims)}"
         )
 
     def _names_existing_node(self, requirement: Requirement) -> bool:
@@ -164,5 +164,5 @@ def volume_advice(pod: Pod) -> str:
     """Return advice for a pod whose local volume will be lost with its node."""
     return (
         "copy the volume's data first, or, if other replicas have the same data, discard the data once the node is "
-        f"removed, by deleting the PVC: {delete_volume_claims(pod.meta.namespace, *pod.claims)} and then the pod"
+        f"removed, by deleting the PVC: {delete_volume_claims(pod.meta.namespace, *pod.claims)}"
     )

@@ -189,7 +189,7 @@ def test_pod_nominated_by_preemption_counts_toward_gang_minimum() -> None:
 
 def test_plan_check_rejects_launches_for_only_part_of_a_gang() -> None:
     cluster = ClusterState.of(limited(2, *PODS))
-    with pytest.raises(PlanInvalid, match="would launch nodes for gang default/a, but only for 2 of 4"):
+    with pytest.raises(PlanInvalid, match=r"group default/a needs 4 pods to start together, .* room for only 2"):
         check_gangs_can_start(pending_gangs(cluster, PODS), schedule(build_scheduling_input(cluster, PODS)))
 
 

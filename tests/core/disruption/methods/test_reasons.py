@@ -44,7 +44,7 @@ def test_disrupting_node_is_invalid_if_its_pod_has_no_placement_and_is_not_unsch
     found = find_candidates(cluster, (), {})
     planning = DisruptionPlanBuilder(cluster, found, (), SchedulingResult(), {})
     nowhere = RemovalSimulation(SchedulingResult(), Replacement(SchedulingResult(), ()))
-    with pytest.raises(PlanInvalid, match="pod default/a has no target node"):
+    with pytest.raises(PlanInvalid, match="pod default/a would have no other node"):
         planning.disrupt(found, reason, {"workers-1": "why"}, nowhere)
     assert planning.actions == []
     # Of one that has none, people are told.
