@@ -214,8 +214,9 @@ def _with_failures_from_bugs(
         if bug.error == PlanInvalid.__name__:
             problem = "the plan for this pod is inconsistent"
         else:
-            problem = f"the code for {bug.part} has failed"
-        reason = Reason("PlanFault", f"{problem}, which is a bug in Joinery ({bug.message})")
+            problem = f'an internal error occurred in the step "{bug.part}"'
+        message = f"the pod gets no node: {problem} ({bug.message}); this is a bug in Joinery, please report it"
+        reason = Reason("PlanFault", message)
         reason_by_pod |= dict.fromkeys(bug.pods, reason)
 
     result = [failure for failure in failures if failure.pod not in reason_by_pod]

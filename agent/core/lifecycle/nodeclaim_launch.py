@@ -70,9 +70,11 @@ def launch_step(cluster: ClusterState, claim: NodeClaim) -> ReconcileResult:
     stored_request = stored_launch_request_of(claim)
     if stored_request is not None and stored_request.tags.get(names.TAG_CLAIM_UID, claim.uid) != claim.uid:
         # Velero restores a NodeClaim with its annotations, a new UID and no status. Nobody has planned this launch.
-        return delete_step(
-            claim, "InstanceGone", "this NodeClaim is a copy of another NodeClaim, for example restored from a backup"
+        message = (
+            f"NodeClaim {claim.name} is a copy of an earlier NodeClaim (for example, restored from a backup), so "
+            "Joinery deletes it and launches no instance for it"
         )
+        return delete_step(claim, "InstanceGone", message)
 
     timeout_seconds = snapshot.settings.launch_timeout_seconds
     deadline = deadline_after(claim.meta.created_at, timeout_seconds)
@@ -191,8 +193,12 @@ def _no_offering_step(cluster: ClusterState, claim: NodeClaim) -> ReconcileResul
         return delete_step(
             claim, "LaunchFailed", f"EC2 rejects every offering of this NodeClaim ({last_error.message})"
         )
-    cause = f"{last_error.code}: {last_error.message}" if last_error is not None else "no instance type is available"
-    return delete_step(claim, "InsufficientCapacity", f"EC2 has no capacity left for this NodeClaim ({cause})")
+    cause = f" ({last_error.code}: {last_error.message})" if last_error is not None else ""
+    message = (
+        f"EC2 has no capacity for any instance type that NodeClaim {claim.name} allows{cause}, so Joinery deletes the "
+        "NodeClaim; if this repeats, allow more instance types or zones"
+    )
+    return delete_step(claim, "InsufficientCapacity", message)
 
 
 def _has_ready_false(node_class: NodeClass) -> bool:

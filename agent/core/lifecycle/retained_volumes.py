@@ -34,12 +34,12 @@ def describe(disk: RetainedVolume, region: str) -> tuple[str, str]:
     """Return two messages: one that names the volume and its price, and one on how to read or delete it."""
     origin = f" of NodeClaim {disk.claim}" if disk.claim else ""
     problem = (
-        f"disk {disk.id}{origin} is an EBS volume that has outlived its instance and may hold data; its "
+        f"EBS volume {disk.id}{origin} was left behind by a terminated instance and may hold data; its "
         f"{disk.size_gib} GiB cost {_describe_monthly_price([disk])}"
     )
     delete_command = aws("ec2", "delete-volume", region, "--volume-id", disk.id, destroys="its data")
     advice = (
-        f"to read it, attach it to an instance in {disk.zone} (docs/operate/disks.md): "
+        f"to read it, attach it to an instance in zone {disk.zone} (docs/operate/disks.md): "
         f"`aws ec2 attach-volume --region {shell_quote(region)} --volume-id {shell_quote(disk.id)} "
         "--device /dev/sdf --instance-id INSTANCE`; "
         f"to delete it: {delete_command}"
@@ -58,8 +58,8 @@ def notices(snapshot: Snapshot) -> list[Notice]:
     other_disks = disks[MAX_VOLUME_NOTICES:]
     if other_disks:
         message = (
-            f"EC2 has {pluralize(len(other_disks), 'more disk')} like these, "
-            f"for {_describe_monthly_price(other_disks)}; to list all: `joinery check`"
+            f"terminated instances have left behind {pluralize(len(other_disks), 'more EBS volume')}, "
+            f"costing {_describe_monthly_price(other_disks)}; to list them all: `joinery check`"
         )
         reason = Reason("MoreDisksLeft", message)
         warnings.append(Notice("Namespace", names.NAMESPACE, reason, namespace=names.NAMESPACE))

@@ -45,7 +45,11 @@ def with_early_ends(cluster: ClusterState, current: Backoffs) -> Backoffs:
             continue
 
         instance_id = (claim.provider_id or "").rpartition("/")[2]
-        reason = Reason(kind.code, f"EC2 keeps interrupting new instances, most recently {instance_id}")
+        message = (
+            f"EC2 interrupted instance {instance_id} soon after its launch; after {_EARLY_ENDS_TO_AVOID} such "
+            "interruptions in a row, Joinery temporarily avoids that instance type in that zone"
+        )
+        reason = Reason(kind.code, message)
         pool = cluster.pools_by_name[claim.pool or names.PoolName("")]  # failed_launches() checked that it exists
         updated[key] = backoffs.after_failure(cluster, kind, previous, reason, pool=pool, failed_at=failure.ended_at)
     # A failed NodeClaim that still exists may just have brought back a back-off that was removed above.

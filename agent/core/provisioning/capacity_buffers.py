@@ -99,13 +99,14 @@ def _provisioning_condition(pod_count: int, fitting_count: int, failure_message:
         return Condition("Provisioning", "False", "BufferEmpty", "it requests capacity for 0 pods")
     pods_text = pluralize(pod_count, "pod")
     if fitting_count == pod_count:
-        return Condition("Provisioning", "True", "FitsExistingCapacity", f"there is capacity for {pods_text}")
+        message = f"existing nodes have all the spare capacity that it requests ({pods_text})"
+        return Condition("Provisioning", "True", "FitsExistingCapacity", message)
 
     if failure_message:
-        outlook = f"no node can be launched for the rest: {failure_message}"
+        outlook = f"no node can be launched for the shortfall: {failure_message}"
     else:
-        outlook = "new nodes are launched for the rest"
-    message = f"there is capacity for {fitting_count} of {pods_text}; {outlook}"
+        outlook = "Joinery is launching nodes for the shortfall"
+    message = f"it requests spare capacity for {pods_text}, and existing nodes have room for {fitting_count}; {outlook}"
     return Condition("Provisioning", "False", "RequiresNewCapacity", message)
 
 

@@ -63,7 +63,8 @@ def why_blocked(snapshot: Snapshot, gang: Gang) -> Reason | None:
         return Reason(_TOO_FEW_PODS, f"only {len(gang.pods)} of the {gang.needed} pods that must start together exist")
     if _is_overdue(snapshot, gang) and not all(claim.is_true("Initialized") for claim in gang.claims):
         timeout = format_duration(gang_timeout(snapshot).total_seconds())
-        return Reason("RegistrationTimeout", f"no further node became ready in {timeout}")
+        cause = f"some of the nodes launched for the pods are still not ready after {timeout} without progress"
+        return Reason("RegistrationTimeout", f"{cause}; check the Events of their NodeClaims", brief=cause)
     return None
 
 

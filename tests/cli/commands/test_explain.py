@@ -47,7 +47,7 @@ def test_unschedulable_pod_shows_plan_reasons_with_type_counts(tmp_path: Path) -
     body = explained("pod/default/p", *arguments)
     assert (body["state"], body["message"]) == ("Refused", "Joinery is not launching a node for it")
     assert body["reasons"] == planned(arguments)["unschedulable"][0]["reasons"]
-    assert "1 type → 0 with kubernetes.io/arch=arm64" in body["reasons"][0]["message"]
+    assert "of 1 instance type, none has kubernetes.io/arch=arm64" in body["reasons"][0]["message"]
     assert body["nodePools"] == [
         {
             "nodePool": "default",
@@ -59,7 +59,7 @@ def test_unschedulable_pod_shows_plan_reasons_with_type_counts(tmp_path: Path) -
     ]
     assert run("pod/p", *arguments).stdout.splitlines() == [
         "pod default/p: Joinery is not launching a node for it",
-        "  x default: 1 type → 0 with kubernetes.io/arch=arm64",
+        "  x default: of 1 instance type, none has kubernetes.io/arch=arm64",
         (
             "    Remove this requirement from the pod, "
             f"or let the NodePool launch nodes with {names.ARCH}=arm64 (its types have amd64)."
@@ -75,7 +75,7 @@ def test_pools_with_same_reason_are_grouped_and_tainted_pools_are_only_listed(tm
 
     lines = run("pod/p", *world(tmp_path, *others, pool("web"), pool("workers"), arm)).stdout.splitlines()
 
-    assert lines[1] == "  x web, workers: 1 type → 0 with kubernetes.io/arch=arm64"
+    assert lines[1] == "  x web, workers: of 1 instance type, none has kubernetes.io/arch=arm64"
     assert lines[3:] == ["  x 3 other NodePools have taints that the pod does not tolerate", "    auth, batch, chat"]
 
 

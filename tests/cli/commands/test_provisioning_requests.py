@@ -42,7 +42,9 @@ def test_the_plan_of_the_example_names_the_request_and_no_placeholder() -> None:
     assert text.count("capacity for 1 pod of ProvisioningRequest default/train") == 8
     assert "waiting for 8 nodes to start" in text
     refused, closing = joinery("plan", *EXAMPLE, "--set", "maxNodes=2").stdout.splitlines()
-    assert refused.startswith("  x reject  ProvisioningRequest default/train  capacity for 4 of 8, then ")
+    assert refused.startswith(
+        "  x reject  ProvisioningRequest default/train  only 4 of 8 pods can get a node, because "
+    )
     assert closing.startswith("Plan: 0 to launch")
 
 

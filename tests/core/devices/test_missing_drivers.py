@@ -70,7 +70,7 @@ def test_only_types_that_driver_selects_are_launched(tmp_path: Path) -> None:
     driver = daemonset("aws-dranet", nodeSelector={names.INSTANCE_TYPE: "g5.8xlarge"})
     assert bought(plan(tmp_path, driver, *wanted)) == ["g5.8xlarge"]
     answer = plan(tmp_path, gpu_pool("g4dn"), driver, *wanted)
-    assert f"does not select these nodes by {names.INSTANCE_TYPE}" in refusals(answer)
+    assert f"its node affinity on {names.INSTANCE_TYPE} excludes them" in refusals(answer)
 
 
 def test_daemonset_of_any_name_can_declare_which_driver_it_runs(tmp_path: Path) -> None:

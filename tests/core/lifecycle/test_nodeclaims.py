@@ -303,7 +303,7 @@ def test_node_with_a_startup_taint_for_30_minutes_is_deleted_unless_pods_run_on_
     late = snapshot(**about, now=NOW + timedelta(minutes=30))
     found = step(late)
     assert isinstance(found, a.DeleteClaim)
-    assert found.reason.message.endswith("after 30 minutes it still has the taint cilium")
+    assert "after 30 minutes it still has the taint cilium; check the DaemonSets" in found.reason.message
     used = msgspec.structs.replace(late, pods=(pod("early", node=tainted.name),))
     assert not any(isinstance(x, a.DeleteClaim) for x in steps(decide(used)))
 
@@ -434,4 +434,7 @@ def test_message_for_an_instance_that_ec2_is_terminating_does_not_mention_a_noti
     instance = machine()
     ending = claim(instance=instance, conditions=conditions("Launched"), interruption=NOW)
     action = step(snapshot(claims=(ending,), instances=(instance,)))
-    assert action.reason.message == f"EC2 reported at 12:00:00 UTC that instance {instance.id} cannot keep running"
+    assert action.reason.message == (
+        f"EC2 reported at 12:00:00 UTC that instance {instance.id} is interrupted (such as by a Spot interruption, "
+        "a stop or a failed status check), so Joinery deletes its NodeClaim"
+    )

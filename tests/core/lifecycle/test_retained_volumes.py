@@ -16,7 +16,7 @@ def told(disks, **settings):
 def test_volumes_beyond_the_notice_limit_are_summarized_in_one_notice_with_their_price():
     *named, others = told(RetainedVolume(f"vol-{n}", "a", 20, 10_000_000) for n in range(MAX_VOLUME_NOTICES + 100))
     assert len(named) == MAX_VOLUME_NOTICES
-    assert "100 more disks like these, for about $730.00 a month" in others.reason.message
+    assert "100 more EBS volumes, costing about $730.00 a month" in others.reason.message
 
 
 def test_volumes_of_an_earlier_cluster_are_reported_but_not_of_a_live_one_of_that_name():

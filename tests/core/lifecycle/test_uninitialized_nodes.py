@@ -52,7 +52,7 @@ def test_uninitialized_node_with_data_is_not_deleted_and_causes_a_warning(there)
 
 def test_the_warning_names_what_is_wrong_with_the_node():
     [warning] = (notice.reason for notice in decide(with_volume()).notices if notice.kind == "Node")
-    assert "joined, and after 30 minutes it is not ready. Fix its instance" in warning.message
+    assert "counts as failed because after 30 minutes it is not ready. Fix its instance" in warning.message
 
 
 def test_disposable_volume_does_not_block_deleting_an_uninitialized_node():

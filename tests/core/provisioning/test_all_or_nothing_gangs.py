@@ -60,8 +60,8 @@ def test_nothing_is_launched_for_a_gang_that_exceeds_a_limit() -> None:
     [(_, reason)] = plan.scheduling_failures[0].reasons
     assert reason.code == "LimitExceeded"
     assert reason.message == (
-        "waits with 7 others: capacity for 5 of 8, then NodePool workers is at its limit (nodes: 5); "
-        "the pods of gang default/a must start together"
+        "the pods of gang default/a must start together, but "
+        "only 5 of 8 pods can get a node, because NodePool workers is at its limit (nodes: 5)"
     )
 
 
@@ -126,7 +126,8 @@ def test_gang_with_half_of_its_nodes_releases_them_and_retries_with_a_growing_ba
         asked = replace(carried_out(asked, plan, seconds=minutes * 60 - 1), claims=())
         plan = decide(asked)
         assert plan.launches == ()
-        assert "could not start on its nodes (capacity for 2 of 4" in plan.scheduling_failures[0].reasons[0][1].message
+        expected = "could not start on its nodes (only 2 of 4 pods can get a node"
+        assert expected in plan.scheduling_failures[0].reasons[0][1].message
         asked = carried_out(asked, plan, seconds=1)
 
 

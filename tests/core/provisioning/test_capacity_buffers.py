@@ -55,7 +55,8 @@ def test_unchanged_status_is_not_written_again() -> None:
 def test_buffer_status_says_why_no_node_can_be_launched() -> None:
     closed = pool(limits={"nodes": 0})
     found = status(decide(snapshot(pools=(closed,), buffers=(SPARE,))))
-    assert "there is capacity for 0 of 3 pods; no node can be launched for the rest: " in found.conditions[1].message
+    expected = "for 3 pods, and existing nodes have room for 0; no node can be launched for the shortfall: "
+    assert expected in found.conditions[1].message
 
 
 def test_real_pods_take_precedence_over_buffer_pods() -> None:

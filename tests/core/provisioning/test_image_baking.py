@@ -128,7 +128,7 @@ def test_the_bake_that_replaces_an_expired_image_says_why() -> None:
         decide(replace(world, classes=(node_class(meta=meta("default", annotations=annotations)),)))
     )
 
-    assert launch.reason.message.endswith("ami-baked is too old to be used")
+    assert launch.reason.message.endswith("ami-baked is too old to be used for new nodes")
 
 
 @pytest.mark.parametrize(

@@ -111,7 +111,7 @@ def test_unchanged_condition_is_not_written_again() -> None:
 def test_at_a_limit_nothing_is_launched_and_the_request_does_not_fail() -> None:
     plan = decide(snapshot(provisioning_requests=(request(count=8),), pools=(pool(limits={"nodes": 4}),)))
     assert (plan.launches, written(plan)) == ((), {"train": ("Provisioned", "False", "CapacityIsNotFound")})
-    assert message(plan).startswith("capacity for 4 of 8, then NodePool workers is at its limit")
+    assert message(plan).startswith("only 4 of 8 pods can get a node, because NodePool workers is at its limit")
     assert "gang" not in message(plan)
 
 

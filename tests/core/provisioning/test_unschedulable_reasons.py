@@ -61,7 +61,7 @@ def requiring(*requirements: tuple[str, Operator, tuple[str, ...]], **labels: st
 
 def test_a_label_that_no_type_has_is_named_alone() -> None:
     assert why(pod(node_selector={names.ARCH: "s390x"})) == (
-        "3 types → 0 with kubernetes.io/arch=s390x; remove this requirement from the pod, "
+        "of 3 instance types, none has kubernetes.io/arch=s390x; remove this requirement from the pod, "
         "or let the NodePool launch nodes with kubernetes.io/arch=s390x (its types have amd64, arm64)"
     )
 
@@ -70,14 +70,14 @@ def test_pool_requirement_for_an_ec2_label_that_no_type_has_is_reported() -> Non
     for label in ("placement-group-id", "nitro-sandbox"):
         asked = requiring((f"karpenter.k8s.aws/{label}", "In", ("pg-1",)))
         assert (
-            why(pod(), asked)
-            == f"3 types → 0 with {label}=pg-1; no type matches this requirement; change the NodePool's requirement"
+            why(pod(), asked) == f"of 3 instance types, none has {label}=pg-1; change that requirement of the NodePool"
         )
 
 
 def test_two_labels_that_no_type_has_both_are_named_as_a_pair() -> None:
     assert why(pod(node_selector={names.ARCH: "arm64", names.ZONE: ZONE_C})) == (
-        "3 types → 1 with kubernetes.io/arch=arm64 → 0 with topology.kubernetes.io/zone=ap-northeast-2c; "
+        "of 3 instance types, 1 has kubernetes.io/arch=arm64, and that one does not have "
+        "topology.kubernetes.io/zone=ap-northeast-2c; "
         "no type has both kubernetes.io/arch=arm64 and topology.kubernetes.io/zone=ap-northeast-2c; "
         "remove one of them from the pod"
     )
@@ -86,7 +86,7 @@ def test_two_labels_that_no_type_has_both_are_named_as_a_pair() -> None:
 def test_request_that_no_type_fits_is_reported_with_the_largest_available_amount() -> None:
     wanted = Resources(1000, GIB, 1, 0, ((GPU, 2),))
     assert why(pod(requests=wanted)) == (
-        "3 types → 0 with nvidia.com/gpu ≥ 2 free for pods; these types have at most 1: "
+        "of 3 instance types, none has nvidia.com/gpu ≥ 2 free for pods; these types have at most 1: "
         "request less, or allow larger types"
     )
 
@@ -107,7 +107,8 @@ def test_advice_for_ephemeral_storage_is_a_larger_root_disk_and_not_larger_types
 def test_request_and_label_that_exclude_each_other_are_named_as_a_pair() -> None:
     wanted = Resources(1000, GIB, 1, 0, ((GPU, 1),))
     assert why(pod(requests=wanted, node_selector={names.ZONE: ZONE_A})) == (
-        "3 types → 2 with topology.kubernetes.io/zone=ap-northeast-2a → 0 with nvidia.com/gpu ≥ 1 free for pods; "
+        "of 3 instance types, 2 have topology.kubernetes.io/zone=ap-northeast-2a, and none of those has "
+        "nvidia.com/gpu ≥ 1 free for pods; "
         "types with topology.kubernetes.io/zone=ap-northeast-2a have at most 0: "
         "request less, or remove topology.kubernetes.io/zone=ap-northeast-2a"
     )
@@ -176,14 +177,16 @@ def test_affinity_rules_are_named_only_where_they_prevent_scheduling() -> None:
 
 def test_pool_requirement_that_no_type_meets_is_reported_with_the_available_values() -> None:
     assert why(pod(), requiring((names.ZONE, "In", (ZONE_A,)), (names.ARCH, "In", ("x86_64",)))) == (
-        "3 types → 2 with topology.kubernetes.io/zone=ap-northeast-2a → 0 with kubernetes.io/arch=x86_64; "
-        "no type matches this requirement; the known values are amd64, arm64; change the NodePool's requirement"
+        "of 3 instance types, 2 have topology.kubernetes.io/zone=ap-northeast-2a, and none of those has "
+        "kubernetes.io/arch=x86_64; "
+        "change that requirement of the NodePool (the known values are amd64, arm64)"
     )
 
 
 def test_two_requirements_of_a_pool_that_no_type_meets_together_are_named_as_a_pair() -> None:
     assert why(pod(), requiring((names.ARCH, "In", ("arm64",)), (names.ZONE, "In", (ZONE_C,)))) == (
-        "3 types → 1 with kubernetes.io/arch=arm64 → 0 with topology.kubernetes.io/zone=ap-northeast-2c; "
+        "of 3 instance types, 1 has kubernetes.io/arch=arm64, and that one does not have "
+        "topology.kubernetes.io/zone=ap-northeast-2c; "
         "no type has both kubernetes.io/arch=arm64 and topology.kubernetes.io/zone=ap-northeast-2c; "
         "change one of the NodePool's requirements"
     )
@@ -192,7 +195,10 @@ def test_two_requirements_of_a_pool_that_no_type_meets_together_are_named_as_a_p
 def test_types_that_cannot_be_launched_are_reported_as_unavailable() -> None:
     small = instance_type("small", 2, 4, 0.05)
     gone = tuple(msgspec.structs.replace(offering, available=False) for offering in small.offerings)
-    none = "1 type → 0 that can be launched; none of these instance types can be launched at the moment"
+    none = (
+        "of 1 instance type, none is available to launch at the moment; if this lasts, allow more "
+        "instance types or zones"
+    )
     assert why(pod(), types=(msgspec.structs.replace(small, offerings=gone),)) == none
     assert why(pod(), types=(msgspec.structs.replace(small, overhead=Resources(9000)),)) == none
 
@@ -200,7 +206,7 @@ def test_types_that_cannot_be_launched_are_reported_as_unavailable() -> None:
 def test_daemonsets_that_fit_no_type_are_reported_as_the_reason() -> None:
     agent = DaemonSet(Meta("agent", namespace="kube-system"), pod(requests=Resources(64_000, GIB, 1)))
     assert why(pod(), daemonsets=(agent,)) == (
-        "3 types → 0 with capacity for the DaemonSets that would run there; "
+        "of 3 instance types, none is large enough for the DaemonSets that would run on it; "
         "allow larger types in the NodePool's requirements"
     )
 
@@ -208,16 +214,19 @@ def test_daemonsets_that_fit_no_type_are_reported_as_the_reason() -> None:
 def test_conflict_between_pod_and_pool_is_reported_with_the_pools_requirement() -> None:
     amd = requiring((names.ARCH, "In", ("amd64",)))
     assert why(pod(node_selector={names.ARCH: "arm64"}), amd) == (
-        "3 types → 2 allowed by the NodePool → 0 with kubernetes.io/arch=arm64; the NodePool has "
+        "of 3 instance types, 2 are allowed by the NodePool, and none of those has "
+        "kubernetes.io/arch=arm64; the NodePool has "
         "kubernetes.io/arch=amd64; remove kubernetes.io/arch=arm64 from the pod, or allow it in the NodePool"
     )
     assert why(pod(node_selector={names.INSTANCE_TYPE: "arm"}), amd) == (
-        "3 types → 2 allowed by the NodePool → 0 with node.kubernetes.io/instance-type=arm; no type matches both "
+        "of 3 instance types, 2 are allowed by the NodePool, and none of those has "
+        "node.kubernetes.io/instance-type=arm; no type matches both "
         "this requirement of the pod and the NodePool's kubernetes.io/arch=amd64; "
         "remove this requirement from the pod, or relax the NodePool's requirements"
     )
     assert why(pod(requests=Resources(1000, GIB, 1, 0, ((GPU, 1),))), requiring((names.ZONE, "In", (ZONE_A,)))) == (
-        "3 types → 2 allowed by the NodePool → 0 with nvidia.com/gpu ≥ 1 free for pods; types with the NodePool's "
+        "of 3 instance types, 2 are allowed by the NodePool, and none of those has nvidia.com/gpu ≥ 1 "
+        "free for pods; types with the NodePool's "
         "topology.kubernetes.io/zone=ap-northeast-2a have none: request less, or relax the NodePool's requirements"
     )
 
@@ -225,10 +234,10 @@ def test_conflict_between_pod_and_pool_is_reported_with_the_pools_requirement() 
 def test_custom_nodepool_and_hostname_labels_have_their_own_advice() -> None:
     labelled = requiring(team="a")
     assert why(pod(node_selector={"team": "b"}), labelled).endswith(
-        "0 with team=b; the NodePool has team=a; remove team=b from the pod, or allow it in the NodePool"
+        "none has team=b; the NodePool has team=a; remove team=b from the pod, or allow it in the NodePool"
     )
     assert why(pod(node_selector={"disk": "ssd"})).endswith(
-        "0 with disk=ssd; remove this requirement from the pod, "
+        "none has disk=ssd; the pod requires this node label; remove that requirement, "
         "or set disk in the NodePool's spec.template.metadata.labels"
     )
     assert why(pod(node_selector={names.NODEPOOL: "other"})).endswith("=other; the pod selects another NodePool")
@@ -247,7 +256,7 @@ def test_reason_says_that_the_other_node_affinity_terms_match_no_type_either() -
 
 def test_resource_that_no_type_has_gets_the_advice_to_use_a_node_overlay() -> None:
     assert why(pod(requests=Resources(1000, GIB, 1, 0, (("example.com/fpga", 1),)))) == (
-        "3 types → 0 with example.com/fpga ≥ 1 free for pods; "
+        "of 3 instance types, none has example.com/fpga ≥ 1 free for pods; "
         "no instance type is known to have example.com/fpga; "
         "if some types do have this resource, declare it in a NodeOverlay (spec.capacity)"
     )

@@ -21,14 +21,17 @@ def shown(asked: Snapshot) -> tuple[str, str]:
 
 
 def test_gang_at_a_limit_is_shown_with_the_available_capacity() -> None:
-    sentence = "waits with 7 others: capacity for 5 of 8, then NodePool workers is at its limit (nodes: 5)"
+    sentence = (
+        "start together, but only 5 of 8 pods can get a node, because NodePool workers is at its limit (nodes: 5)"
+    )
     assert all(sentence in text for text in shown(limited(5, *gang("a", 8))))
 
 
 def test_partially_provisioned_gang_is_shown_until_its_next_attempt() -> None:
     paused = half(configmap=StateConfigMap(stored=decide(half()).stored))
     sentence = (
-        "Gang default/a could not start on its nodes (capacity for 2 of 4, then NodePool workers: EC2 has no "
+        "Gang default/a could not start on its nodes (only 2 of 4 pods can get a node, because NodePool "
+        "workers: EC2 has no "
         "capacity for any suitable type (no capacity)). The gang's pods must all start together, so "
         "Joinery removes those nodes, and retries at 12:03 UTC"
     )

@@ -71,8 +71,9 @@ def test_static_nodepool_that_gets_fewer_nodes_than_its_replicas_is_reported(tmp
     static["spec"]["template"]["spec"]["requirements"] = wanted
     shown = run(*world(tmp_path, static))
     assert shown.stderr == (
-        "note: NodePool default keeps 2 nodes, but none can be launched: 1 type → 0 with kubernetes.io/arch=arm64; "
-        "no type matches this requirement; the known values are amd64; change the NodePool's requirement\n"
+        "note: NodePool default keeps 2 nodes, but none can be launched: of 1 instance type, none has "
+        "kubernetes.io/arch=arm64; "
+        "change that requirement of the NodePool (the known values are amd64)\n"
     )
     held = run(*world(tmp_path, pool(replicas=2)), "--set", "maxNodes=1")
     assert (

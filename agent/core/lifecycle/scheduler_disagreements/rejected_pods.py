@@ -85,17 +85,14 @@ def _next_backoff(cluster: ClusterState, rejection: Rejection, launched_claims: 
 
 def _rejection_reason(rejection: Rejection, until: datetime) -> Reason:
     pod, node_name = rejection
-    deadline = f"{until:%Y-%m-%d %H:%M} UTC, unless you run `joinery resume`"
+    deadline = f"{until:%Y-%m-%d %H:%M} UTC"
     if pod.gang:
-        consequence = f"No node is kept or launched for the pod before {deadline}"
+        consequence = f"Until {deadline}, Joinery neither launches nor reserves a node for this pod"
     else:
-        consequence = (
-            "Joinery may try one new node for pods like this one. "
-            f"No other node is kept or launched for the pod before {deadline}"
-        )
+        consequence = f"More nodes may not help, so until {deadline} Joinery launches at most one for such pods"
     message = (
-        f"there is capacity for the pod on node {node_name}, but {pod.scheduler_name or 'kube-scheduler'} does not "
-        f"bind it: {quoted_message(pod)}. {consequence}"
+        f"the pod fits on node {node_name}, but {pod.scheduler_name or 'kube-scheduler'} does not "
+        f"bind it: {quoted_message(pod)}. {consequence}; to end this wait now: `joinery resume`"
     )
     return Reason(_KIND.code, message)
 

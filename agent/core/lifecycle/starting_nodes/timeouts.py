@@ -62,6 +62,7 @@ def await_initialization_step(cluster: ClusterState, claim: NodeClaim, node: Nod
         return _await_ready_step(cluster, claim, node)
     if has_workload(cluster, node):
         return _WAIT_WITHOUT_DEADLINE
+    problem += "; check the DaemonSets that set up new nodes, such as the CNI plugin and device drivers"
     return _wait_or_repair(cluster, claim, node, problem, since=claim.changed_at("Registered"))
 
 
@@ -82,7 +83,7 @@ def _wait_or_repair(
     if since is None or not cluster.snapshot.settings.repair:
         return _WAIT_WITHOUT_DEADLINE
     minutes = READY_TIMEOUT // timedelta(minutes=1)
-    message = f"node {node.name} joined, and after {minutes} minutes it {problem}"
+    message = f"node {node.name} joined, but counts as failed because after {minutes} minutes it {problem}"
     return _wait_or_delete(cluster, claim, since + READY_TIMEOUT, message)
 
 

@@ -69,8 +69,8 @@ def why_baking_is_blocked(
     instance_type, offering = cheapest
     if offering.price_nano_usd > MAX_TEST_NODE_PRICE and not has_opted_in(cycle, node_class):
         cause = (
-            "baking is skipped because of its cost: each baked image is tested for a few minutes on a node that "
-            f"costs ${offering.price_nano_usd / 1e9:.2f}/h"
+            "Joinery does not bake (prebuild) an AMI that would start nodes faster, because testing each AMI takes a "
+            f"few minutes on a node that costs ${offering.price_nano_usd / 1e9:.2f}/h"
         )
         return Blocker("NotSuited", f"{cause}; set spec.bake: true in the EC2NodeClass to bake anyway")
 
@@ -100,7 +100,9 @@ def why_quota_blocks(
     if is_requested:
         return None  # with `joinery bake`, even the vCPUs that are otherwise left to pods may be used
     cause = why_quota_is_tight(cycle.cluster, node_class.name, instance_type, capacity_type)
-    return Blocker("TightQuota", f"{cause}; to bake anyway: `joinery bake`") if cause else None
+    return (
+        Blocker("TightQuota", f"{cause}; raise the quota, or build the AMI anyway: `joinery bake`") if cause else None
+    )
 
 
 def may_launch_now(cycle: BakingCycle, node_class: NodeClass) -> bool:

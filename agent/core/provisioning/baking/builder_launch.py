@@ -74,7 +74,7 @@ def _launch_action(
     most_expensive = offerings[-1]  # EC2 may choose it, so later cycles count it against maxPricePerHour
     record = _new_record(cycle, node_class, recipe, records.get(architecture), most_expensive.override)
     return actions.LaunchBuilder(
-        reason=Reason("Baking", f"bakes an {architecture} image for EC2NodeClass {node_class.name}: {cause}"),
+        reason=Reason("Baking", f"building an {architecture} AMI for EC2NodeClass {node_class.name}: {cause}"),
         name=node_class.name,
         node_class=object_ref(node_class.meta),
         architecture=architecture,
@@ -90,9 +90,10 @@ def _choose_builder_offerings(
 ) -> list[PricedOverride] | Blocker:
     """Return the offerings for a builder within the limits and quotas, cheapest first, or why there are none."""
     # A cluster may be at a limit for weeks, so the limits are checked before the slower choice of a builder.
-    at_cluster_limit = Blocker(HELD_BACK, "maxNodes or maxPricePerHour does not allow a builder")
-    if cycle.pods_hit_cluster_limit or cycle.limit_tracker.nodes_left <= 0:
-        return at_cluster_limit
+    if cycle.limit_tracker.nodes_left <= 0:
+        return _held_back_by("maxNodes")
+    if cycle.pods_hit_cluster_limit:
+        return _held_back_by("maxNodes or maxPricePerHour")
 
     if blocker := _why_pools_allow_no_test(cycle, node_class, recipe):
         return blocker
@@ -111,7 +112,15 @@ def _choose_builder_offerings(
         return blocker
 
     affordable = [offering for offering in offerings if not cycle.limit_tracker.exceeds_price_cap(offering.price)]
-    return affordable or at_cluster_limit
+    return affordable or _held_back_by("maxPricePerHour")
+
+
+def _held_back_by(setting: str) -> Blocker:
+    return Blocker(
+        HELD_BACK,
+        f"the setting {setting} leaves no room for the temporary instance that builds a faster-starting AMI; raise "
+        "that limit, or Joinery builds the AMI once there is room",
+    )
 
 
 def _why_pools_allow_no_test(cycle: BakingCycle, node_class: NodeClass, recipe: BakeRecipe) -> Blocker | None:

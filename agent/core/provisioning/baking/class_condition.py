@@ -2,7 +2,7 @@
 
 *Baking* makes an AMI from the class's own one, the *base image*. Nodes start from it once it is *proven* by a test
 node. Each architecture has a *status*, which says how far that has got, and a sentence in the condition's message,
-such as "amd64 nodes start from ami-0123: it is up to date".
+such as "amd64 nodes start from the baked image ami-0123: this AMI is up to date".
 """
 
 from typing import Final
@@ -63,5 +63,6 @@ def _proven_image_id(bake: BakeProgress) -> str | None:
 
 
 def _describe(architecture: str, image_id: str | None, status: Reason) -> str:
-    image_text = f"{architecture} nodes start from {image_id or 'the base image'}"
+    image = f"the baked image {image_id}" if image_id else "the base image (the unmodified AMI)"
+    image_text = f"{architecture} nodes start from {image}"
     return f"{status}; meanwhile {image_text}" if status.code in IN_PROGRESS_REASONS else f"{image_text}: {status}"

@@ -40,6 +40,7 @@ _MIN_REBAKE_INTERVAL: Final = timedelta(hours=1)
 _REBAKE_AT_AGE: Final = timedelta(days=7)
 """An older image is baked again, so that nodes get the security updates of its packages. It stays in use meanwhile,
 up to ``image_expiry.MAX_IMAGE_AGE``."""
+_LAUNCHING_BUILDER: Final = "a temporary instance is being launched to build a new AMI, from which nodes start faster"
 
 
 def plan_next_step(cycle: BakingCycle, progress: ClassProgress, bake: BakeProgress) -> Reason:
@@ -53,7 +54,7 @@ def plan_next_step(cycle: BakingCycle, progress: ClassProgress, bake: BakeProgre
     if record is not None and record.state is BakeState.RUNNING:
         return Reason("Baking", _watch_open_bake(cycle, record))
     if is_bake_requested(progress.node_class, record):
-        return _plan_builder(cycle, progress, recipe, "it was requested with joinery bake")
+        return _plan_builder(cycle, progress, recipe, "a user requested it with joinery bake")
     if not progress.records and not _has_ready_node(cycle.cluster, progress.node_class):
         return Reason(
             "AwaitingNode",
@@ -66,7 +67,7 @@ def plan_next_step(cycle: BakingCycle, progress: ClassProgress, bake: BakeProgre
         outdated_at = newest_image.created_at + _REBAKE_AT_AGE
         if cycle.now < outdated_at:
             cycle.wake_at(outdated_at)
-            return Reason(UP_TO_DATE, "it is up to date")
+            return Reason(UP_TO_DATE, "this AMI is up to date")
     return _plan_rebake(cycle, progress, bake)
 
 
@@ -98,7 +99,7 @@ def _plan_builder(cycle: BakingCycle, progress: ClassProgress, recipe: BakeRecip
     outcome = decide_builder(
         cycle, progress.node_class, recipe, progress.records, cause, are_records_saved=progress.are_records_saved
     )
-    return _add_to_cycle(cycle, outcome) or Reason("Baking", "a builder is being launched")
+    return _add_to_cycle(cycle, outcome) or Reason("Baking", _LAUNCHING_BUILDER)
 
 
 def _add_to_cycle(cycle: BakingCycle, outcome: Launch | LaunchBuilder | Blocker | Delay) -> Reason | None:
@@ -116,14 +117,14 @@ def _why_bake_is_needed(
 ) -> str:
     if newest_image is not None:
         if recipe_part_of_bake_id(newest_image.bake) == recipe.id:
-            return f"{newest_image.id} is {_REBAKE_AT_AGE.days} days old"
+            return f"{newest_image.id} has reached the rebuild age of {_REBAKE_AT_AGE.days} days"
         return "the DaemonSets now use different images"
     if last_success is None:
         return (
             f"the EC2NodeClass has no baked image for the base image {recipe.base_image.id} and this Kubernetes release"
         )
     if is_expired(cycle, last_success.image):
-        return f"{last_success.image} is too old to be used"
+        return f"the previous AMI {last_success.image} is too old to be used for new nodes"
     return f"{last_success.image} no longer exists"
 
 
@@ -133,7 +134,7 @@ def _watch_open_bake(cycle: BakingCycle, record: BakeRecord) -> str:
     cycle.wake_at(record.began_or_failed_at + bake_progress.bake_timeout(cycle.cluster))
     if builder is None:
         cycle.wake_at(record.began_or_failed_at + bake_progress.BUILDER_LISTING_TIMEOUT)
-        return "a builder is being launched"
+        return _LAUNCHING_BUILDER
     if builder.state in {"stopping", "stopped"}:
         return f"builder {builder.id} has finished, and EC2 is creating the image"
 
@@ -171,8 +172,8 @@ def _plan_test(
         )
         if (blocked_status := _add_to_cycle(cycle, outcome)) is not None:
             return blocked_status
-    image_text = "the base image, for comparison" if image_id == recipe.base_image.id else image_id
-    return Reason("Testing", f"a test node starts from {image_text}")
+    image_text = "the base image, for comparison" if image_id == recipe.base_image.id else f"the new AMI {image_id}"
+    return Reason("Testing", f"a temporary node is testing {image_text}")
 
 
 def _has_ready_node(cluster: ClusterState, node_class: NodeClass) -> bool:

@@ -35,8 +35,8 @@ def why_quota_is_tight(cluster: ClusterState, node_class: ClassName, instance_ty
         return ""
     name = quota_name(instance_type, capacity_type)
     return (
-        f'EC2\'s quota "{name}" is {quota} vCPUs, and Joinery bakes images only if {_SPARE_VCPUS} of those vCPUs '
-        "remain free for nodes"
+        "Joinery is not building or testing a faster-starting AMI, because the instance for that would leave nodes "
+        f'fewer than {_SPARE_VCPUS} free vCPUs of the {quota} in the EC2 quota "{name}"'
     )
 
 

@@ -10,14 +10,14 @@ import msgspec
 from agent.core.provisioning.gang_backoffs import PoolReasons
 from agent.core.scheduling.gangs import GANG_INCOMPLETE, Gang
 from agent.core.scheduling.input_and_result import SchedulingResult
-from agent.model.reasons import Reason, SchedulingFailure, pluralize
+from agent.model.reasons import Reason, SchedulingFailure
 
 
 def with_fitting_count(reason: Reason, fitting_count: int, gang: Gang) -> Reason:
-    """Return the reason with a prefix such as "capacity for 5 of 8, then", or unchanged if no pod of the gang fits."""
+    """Return the reason with a prefix such as "only 5 of 8 pods can get a node, because", unless no pod fits."""
     if not fitting_count:
         return reason
-    prefix = f"capacity for {fitting_count} of {gang.needed}, then"
+    prefix = f"only {fitting_count} of {gang.needed} pods can get a node, because"
     brief = reason.brief or reason.message
     # The figures in a limit's full message count the gang's nodes as used, although they are not launched.
     message = brief if reason.code == "LimitExceeded" else reason.message
@@ -40,6 +40,5 @@ def _reason_for_whole_gang(reason: Reason, gang: Gang) -> Reason:
     """Reword the reason why one pod is unschedulable, so that it fits every pod of its gang."""
     if reason.code == GANG_INCOMPLETE:
         return reason  # it comes from ``next_backoff``, and names the gang already
-    prefix = f"waits with {pluralize(len(gang.pods) - 1, 'other')}" if len(gang.pods) > 1 else "waits"
-    message = f"{prefix}: {reason}; the pods of gang {gang.name} must start together"
+    message = f"the pods of gang {gang.name} must start together, but {reason}"
     return Reason(reason.code, message, quoted=reason, mismatch=reason.mismatch)

@@ -40,8 +40,8 @@ class Constraint(NamedTuple):
 class Narrowing(NamedTuple):
     """The result of applying constraints until one leaves no offering."""
 
-    steps: list[str]
-    """A text such as "12 with ..." for each constraint that has ruled out offerings."""
+    steps: list[tuple[int, str]]
+    """For each constraint that has ruled out offerings, how many types are left, and a text such as "has team=a"."""
     applied: list[Constraint]
     remaining: OfferingMask
     """The offerings that meet the ``applied`` constraints."""
@@ -50,12 +50,12 @@ class Narrowing(NamedTuple):
 
 
 def narrow(offerings: OfferingIndex, remaining: OfferingMask, constraints: Iterable[Constraint]) -> Narrowing:
-    steps: list[str] = []
+    steps: list[tuple[int, str]] = []
     applied: list[Constraint] = []
     for constraint in constraints:
         narrowed = remaining & constraint.mask
         if narrowed != remaining:
-            steps.append(f"{offerings.count_types(narrowed)} with {constraint.text}")
+            steps.append((offerings.count_types(narrowed), f"has {constraint.text}"))
         if not narrowed:
             return Narrowing(steps, applied, remaining, unmet=constraint)
         remaining = narrowed

@@ -17,8 +17,8 @@ from agent.core.provisioning.instance_type_mismatches.constraints import (
 )
 from agent.core.provisioning.instance_type_mismatches.label_advice import advice_for_missing_reservation
 from agent.core.provisioning.instance_type_mismatches.wording import (
+    describe_narrowing,
     describe_reserved_memory,
-    describe_type_count,
     list_if_few,
 )
 from agent.core.scheduling.requirements import Requirements, type_labels
@@ -38,22 +38,22 @@ def explain_no_types(offerings: OfferingIndex, pool_name: PoolName) -> str:
         return f"{example.name} has no memory for pods, since {describe_reserved_memory(example)}; allow larger types"
 
     class_offerings = ClassOfferings.of(offerings, template.pool)
-    chain = [describe_type_count(len(template.types))]
+    type_count = len(template.types)
+    steps: list[tuple[int, str]] = []
     remaining = class_offerings.index.mask_where(lambda _: True)  # an index holds only what can be launched now
     available_count = class_offerings.index.count_types(remaining)
-    if available_count < len(template.types):
-        chain.append(f"{available_count} that can be launched")
+    if available_count < type_count:
+        steps.append((available_count, "is available to launch at the moment"))
         if not remaining:
-            return f"{' → '.join(chain)}; none of these instance types can be launched at the moment"
+            return f"{describe_narrowing(type_count, steps)}; if this lasts, allow more instance types or zones"
 
     narrowing = narrow(class_offerings.index, remaining, pool_constraints(class_offerings.index, template.pool))
-    chain += narrowing.steps
+    steps += narrowing.steps
     if narrowing.unmet is not None:
-        return f"{' → '.join(chain)}; {_advice_for_pool(class_offerings, narrowing.unmet, narrowing.applied)}"
-    return (
-        f"{' → '.join(chain)} → 0 with capacity for the DaemonSets that would run there; allow larger types in the "
-        "NodePool's requirements"
-    )
+        advice = _advice_for_pool(class_offerings, narrowing.unmet, narrowing.applied)
+        return f"{describe_narrowing(type_count, steps)}; {advice}"
+    steps.append((0, "is large enough for the DaemonSets that would run on it"))
+    return f"{describe_narrowing(type_count, steps)}; allow larger types in the NodePool's requirements"
 
 
 def _advice_for_pool(class_offerings: ClassOfferings, constraint: Constraint, applied: Iterable[Constraint]) -> str:
@@ -63,8 +63,8 @@ def _advice_for_pool(class_offerings: ClassOfferings, constraint: Constraint, ap
         return advice
     if not constraint.mask:
         known_values = list_if_few(class_offerings.label_values(constraint.key))
-        hint = f"; the known values are {known_values}" if known_values is not None else ""
-        return f"no type matches this requirement{hint}; change the NodePool's requirement"
+        hint = f" (the known values are {known_values})" if known_values is not None else ""
+        return f"change that requirement of the NodePool{hint}"
     conflict = find_conflict(constraint, applied)
     if conflict is None:
         return (

@@ -44,8 +44,8 @@ def advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: Const
     if _lacks_zone_ids(class_offerings, key, pool_requirements):
         return (
             f"zone names cannot be matched to zone IDs, because the status of EC2NodeClass {pool.node_class} is "
-            "missing: use only names or only IDs in the pod and the NodePool, or add the status from: `kubectl get "
-            f"ec2nodeclass {shell_quote(pool.node_class)} -o yaml`"
+            "missing: use only names or only IDs in the pod and the NodePool, or add the EC2NodeClass with its status "
+            f"to your input files: `kubectl get ec2nodeclass {shell_quote(pool.node_class)} -o yaml`"
         )
     if not pool_requirements.get(key).intersects(values):
         pool_text = describe_requirement(key, pool_requirements.get(key))
@@ -62,7 +62,10 @@ def advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: Const
     pool_values = offerings.label_values(offerings.mask_of_pool(pool.name), key)
     is_custom_label = not pool_values and not class_offerings.label_values(key)
     if is_custom_label:
-        return f"remove this requirement from the pod, or set {key} in the NodePool's spec.template.metadata.labels"
+        return (
+            f"the pod requires this node label; remove that requirement, or set {key} in the NodePool's "
+            "spec.template.metadata.labels"
+        )
     known_values = list_if_few(pool_values)
     hint = f" (its types have {known_values})" if known_values is not None else ""
     return f"remove this requirement from the pod, or let the NodePool launch nodes with {constraint.text}{hint}"
@@ -112,7 +115,7 @@ def advice_for_missing_reservation(class_offerings: ClassOfferings, key: str, re
     asks_for_reservation = key in names.RESERVATION_LABELS or (key == names.CAPACITY_TYPE and values.allows("reserved"))
     if not asks_for_reservation or class_offerings.has_label(key, values):
         return ""
-    cause = f"EC2NodeClass {class_offerings.pool.node_class} currently matches no such capacity reservation"
+    cause = f"EC2NodeClass {class_offerings.pool.node_class} selects no active capacity reservation that fits"
     return f"{cause}; if your reservation has not started yet, pods that need it stay pending until its start time"
 
 

@@ -3,7 +3,7 @@
 "No instance type fits" does not help a user who has ten constraints. So the constraints are applied one after the
 other, and the message shows how many types each leaves, up to the one that leaves none:
 
-    800 types → 120 allowed by the NodePool → 0 with cpu ≥ 200 free for pods; these types have at most 96: ...
+    of 800 instance types, 120 are allowed by the NodePool, and none of those has cpu ≥ 200 free for pods; ...
 
 If two constraints leave no type only in combination, the advice names both.
 
@@ -25,7 +25,7 @@ from agent.core.provisioning.instance_type_mismatches.request_advice import (
     advice_for_request,
     advice_for_request_conflict,
 )
-from agent.core.provisioning.instance_type_mismatches.wording import describe_type_count
+from agent.core.provisioning.instance_type_mismatches.wording import describe_narrowing
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.node_affinity import without_redundant_alternatives
 from agent.core.scheduling.taints import format_taint
@@ -73,12 +73,11 @@ def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask
     """Return a message that shows how the pod's constraints narrow the pool's types down to none, with advice."""
     class_type_count = len(template_of(offerings, pool.name).types)
     pool_type_count = offerings.count_types(pool_mask)
-    chain = [describe_type_count(class_type_count)]
-    if pool_type_count < class_type_count:
-        chain.append(f"{pool_type_count} allowed by the NodePool")
+    steps = [(pool_type_count, "is allowed by the NodePool")] if pool_type_count < class_type_count else []
 
     narrowing = narrow(offerings, pool_mask, pod_constraints(offerings, pool_mask, group))
-    return f"{' → '.join(chain + narrowing.steps)}; {_advice(offerings, pool, narrowing, group)}"
+    summary = describe_narrowing(class_type_count, steps + narrowing.steps)
+    return f"{summary}; {_advice(offerings, pool, narrowing, group)}"
 
 
 def _advice(offerings: OfferingIndex, pool: NodePool, narrowing: Narrowing, group: PodGroup) -> str:

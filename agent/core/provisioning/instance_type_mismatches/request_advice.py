@@ -81,6 +81,9 @@ def advice_for_request_conflict(
     max_free_text = _describe_max_free(offerings, other.mask, resource_index, group)
     is_required_by_volume = bool(describe_volume(group, other.key))  # then the pod has no such constraint to remove
     alternative = "" if is_required_by_volume else f", or remove {other.text}"
+    if other.resource_index is not None:
+        alternative = f" {offerings.resources[resource_index]} or {offerings.resources[other.resource_index]}"
+        alternative += ", or allow larger types"
     return f"types with {other.text} have at most {max_free_text}: request less{alternative}"
 
 

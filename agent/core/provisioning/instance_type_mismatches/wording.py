@@ -1,5 +1,6 @@
 """Describes requests, label requirements and instance types, for messages on why no instance type fits."""
 
+from collections.abc import Iterable
 from enum import Enum, auto
 from typing import Final
 
@@ -36,6 +37,10 @@ class DeviceResource(Enum):
     """Any devices of one driver."""
     DEVICE_CLASS = auto()
     """The extended resource by which a pod asks for the devices of a DeviceClass."""
+
+
+_PLURAL_VERBS: Final = {"has": "have", "is": "are"}
+_NEGATED_VERBS: Final = {"has": "does not have", "is": "is not"}
 
 
 def classify_device_resource(resource: str) -> DeviceResource | None:
@@ -78,8 +83,25 @@ def describe_reserved_memory(instance_type: InstanceType) -> str:
     return f"a node reserves {reserved} for system processes (see kubelet.systemReserved of the EC2NodeClass)"
 
 
-def describe_type_count(type_count: int) -> str:
-    return f"{type_count} type{'' if type_count == 1 else 's'}"
+def describe_narrowing(type_count: int, steps: Iterable[tuple[int, str]]) -> str:
+    """Return a text such as "of 3 instance types, 1 has team=a, and none of those has disk=ssd".
+
+    Each step is the number of types that are left, and what they have in common, such as "has team=a".
+    """
+    total = f"{type_count} instance type{'' if type_count == 1 else 's'}"
+    clauses: list[str] = []
+    previous_count = type_count
+    for count, predicate in steps:
+        verb, _, rest = predicate.partition(" ")
+        if not count and previous_count == 1 and clauses:
+            clauses.append(f"that one {_NEGATED_VERBS[verb]} {rest}")
+        else:
+            subject = f"{count or 'none'}{' of those' if clauses else ''}"
+            clauses.append(f"{subject} {_PLURAL_VERBS[verb] if count > 1 else verb} {rest}")
+        previous_count = count
+    if len(clauses) > 1:
+        clauses[-1] = f"and {clauses[-1]}"
+    return f"of {total}, {', '.join(clauses)}" if clauses else total
 
 
 def list_if_few(values: frozenset[str]) -> str | None:
