@@ -45,7 +45,7 @@ def month(nodes_a_day: int) -> Iterator[HistoryLine]:
     lines = [msgspec.structs.replace(usual, at=NOW + timedelta(minutes=10 * n)) for n in range(DAYS * 144)]
     for number in range(DAYS * nodes_a_day):
         at, claim, node = NOW + timedelta(days=number / nodes_a_day), f"general-{number}", f"i-{number:017x}"
-        why = f"NodePool general has changed since node {node} was launched"
+        why = f"node {node} drifted: it was launched before NodePool general changed"
         pods = tuple(ChangedPod(at, WORKLOADS[n], PodKey(f"team-{n}/pod-{number}-{n}")) for n in range(PODS_OF_NODE))
         bought = NodeChange(at, "bought", claim, "general", "m5.large", "spot", 0.04, "for a pod", instance=node)
         news = (

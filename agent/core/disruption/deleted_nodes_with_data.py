@@ -30,6 +30,7 @@ from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cordon_annotations import is_cordoned_by_other
 from agent.model.kubernetes import Node, NodeClaim, Pod
+from agent.model.messages.quoting import shell_quote
 from agent.model.names import PodKey
 from agent.model.reasons import Reason
 
@@ -74,7 +75,11 @@ def next_step(cluster: ClusterState, drains: DrainPlanner, claim: NodeClaim, nod
        else's cordon, so such a node goes on to step 4.
     4. Otherwise: cordon, and then evict the pods that are not exempt.
     """
-    not_drained = Reason(_REASON_CODE, f"node {node.name} is not drained, because data blocks its removal")
+    not_drained = Reason(
+        _REASON_CODE,
+        f"node {node.name} is not drained, because local data on it could be lost; to see which data and what to do: "
+        f"`joinery explain node/{shell_quote(node.name)}`",
+    )
     is_ordinary_drain_running = claim.condition("Drained") is not None and not is_drain_suspended(claim)
     if is_ordinary_drain_running:
         return suspend_drain_step(claim, not_drained, _REASON_CODE)

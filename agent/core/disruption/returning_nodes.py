@@ -128,8 +128,8 @@ def _is_pool_recreated(claim: NodeClaim, pool: NodePool) -> bool:
 
 def _describe(cause: _Cause, pool: NodePool) -> str:
     if cause is _Cause.POOL_RECREATED:
-        return f"NodePool {pool.name} exists again"
-    return f"its NodeClaim is annotated {names.UNDO_DELETION}"
+        return f"its deleted NodePool {pool.name} has been recreated"
+    return f"the annotation {names.UNDO_DELETION} cancels its deletion; it returns to NodePool {pool.name}"
 
 
 def _find_stage(cluster: ClusterState, claim: NodeClaim, node: Node, instance: Instance, cause: _Cause) -> _Stage:

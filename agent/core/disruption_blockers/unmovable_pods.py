@@ -39,7 +39,7 @@ def find_stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node_name: str
         command = allow_eviction(bare_pod.meta.namespace, bare_pod.meta.name)
         return StrandedPod(
             bare_pod.key,
-            explanation="is lost with the node: it has no controller to recreate it",
+            explanation="would be lost with the node, because it has no controller to recreate it",
             advice=f"let a Deployment, StatefulSet or Job create it, or, if it may be lost: {command}",
         )
 

@@ -73,7 +73,10 @@ def _why_stuck_until_pool_opens(cluster: ClusterState, drain: Drain) -> str:
     if cluster.snapshot.now < _give_up_time(cluster, drain):
         return ""
     pdb, _ = violation
-    return f"PodDisruptionBudget {pdb.key} blocks evictions until the NodePool's shutdown ends"
+    return (
+        f"PodDisruptionBudget {pdb.key} blocks the drain, and the NodePool launches no node for replacement pods "
+        "until its scheduled shutdown ends"
+    )
 
 
 def _give_up_time(cluster: ClusterState, drain: Drain) -> datetime:

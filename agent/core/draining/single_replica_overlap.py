@@ -45,8 +45,9 @@ def why_eviction_is_unsafe(cluster: ClusterState, pod: Pod) -> str:
         return ""
     volume = f"PersistentVolumeClaim {shared_pvcs[0]}" if shared_pvcs else "its network volume"
     return (
-        f"Deployment {namespace}/{owner.meta.name} has the strategy Recreate, but after an eviction its new pod would "
-        f"write to {volume} before the old one has stopped; to move it safely, with an outage until the new pod runs: "
+        f"Deployment {namespace}/{owner.meta.name} has the strategy Recreate, which does not apply to evictions, so "
+        f"its new pod would write to {volume} before the old one has stopped; to move it safely, with an outage until "
+        "the new pod runs: "
         f"`kubectl cordon {shell_quote(pod.node_name or 'NODE')}`, and then: `kubectl rollout restart deployment -n "
         f"{shell_quote(namespace, owner.meta.name)}`; or, if two simultaneous copies are safe: "
         f"{allow_eviction(namespace, pod.meta.name)}"

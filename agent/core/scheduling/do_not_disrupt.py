@@ -66,4 +66,4 @@ def ineffective_protection_warnings(meta: Meta, protections: Mapping[str, str]) 
         is_for_other_kind = key not in protections and meta.annotations.get(key, "").lower() == protecting_value
         if is_only_a_label or is_for_other_kind:
             mistake = f"the label {key}" if is_only_a_label else f"the annotation {key}"
-            yield f'{mistake} does not protect it; the annotation {names.DO_NOT_DISRUPT}: "true" does'
+            yield f'{mistake} does not protect it from disruption; use the annotation {names.DO_NOT_DISRUPT}: "true"'

@@ -107,8 +107,8 @@ def test_advice_names_the_limit_that_prevents_the_replacement() -> None:
     dead = own(1, *pods, expire_after_seconds=60, **reporting("Ready", "Unknown", minutes=60))
     settings = DecisionSettings(max_nodes=1, repair=False)
     at_max_nodes = kept(decide(world(dead, pdbs=(guard(1),), settings=settings)))
-    assert "maxNodes allows no more nodes, and it cannot be removed first" in at_max_nodes
-    assert at_max_nodes.endswith("; raise that setting")
+    assert "maxNodes allows no more nodes, and the node cannot be drained without one" in at_max_nodes
+    assert at_max_nodes.endswith("; raise the setting maxNodes")
 
     at_pool_limit = kept(static(own(1, *pods, conditions=DRIFTED), full(2), pdbs=(guard(1),)))
     assert (

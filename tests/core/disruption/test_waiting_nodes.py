@@ -142,7 +142,9 @@ def test_deleted_target_node_causes_backoff_only_if_launched_as_the_replacement(
     created = replace(new.claim.meta, created_at=NOW - timedelta(seconds=age))
     plan = decide(world(old, new._replace(claim=replace(new.claim, meta=created))))
     [undone] = (action for action in plan.actions if isinstance(action, a.UndisruptNode))
-    assert undone.reason.message == f"node {old.node.name} is not removed: NodeClaim workers-2 is being deleted"
+    assert undone.reason.message == (
+        f"node {old.node.name} is not removed: its replacement, NodeClaim workers-2, is being deleted"
+    )
     assert ("replacement/workers-1" in plan.stored.backoffs) == backs_off
 
 
@@ -180,7 +182,7 @@ def test_a_node_whose_work_may_last_until_its_maintenance_takes_no_new_pods(days
     plan = working_before_maintenance(days_left, days_run)
     assert [one.reason.code for one in plan.actions if isinstance(one, a.SetFinishing)] == ["Maintenance"]
     [blocked] = plan.blocked
-    assert "it accepts no new pods; because of EC2's deadline, the drain can begin anyway at" in blocked.message
+    assert "no new pods; because of EC2's scheduled maintenance, the drain can begin anyway at" in blocked.message
 
 
 def test_data_blocks_drain_after_pool_deletion_but_not_after_nodeclaim_deletion():
@@ -281,7 +283,7 @@ def test_expiration_does_not_hide_warning_that_maintenance_will_kill_a_job():
     plan = decide(world(own(1, runner(), annotations=start, expire_after_seconds=age - 60)))
     assert [notice.reason.code for notice in plan.notices if notice.warning] == ["NodeKept"]
     [blocked] = plan.blocked
-    assert "because of EC2's deadline, the drain can begin anyway at" in blocked.message
+    assert "because of EC2's scheduled maintenance, the drain can begin anyway at" in blocked.message
 
 
 @pytest.mark.parametrize("lost", [None, names.TAG_CLUSTER, names.TAG_CLUSTER_UID, names.TAG_MANAGED])

@@ -148,7 +148,7 @@ def test_do_not_disrupt_set_as_a_label_is_reported_before_any_eviction(key: str)
     found = [n for n in decide(world(own(1, *labelled), pools=fresh)).notices if n.reason.code == "MarkIgnored"]
     assert [(n.kind, n.namespace, n.name) for n in found] == [("Pod", "default", "a")]
     assert f"the label {key} does not protect it" in found[0].reason.message
-    assert 'the annotation karpenter.sh/do-not-disrupt: "true" does (this also applies to 1 other pod' in str(
+    assert 'use the annotation karpenter.sh/do-not-disrupt: "true" (this also applies to 1 other pod' in str(
         found[0].reason
     )
     both = meta("a", namespace="default", labels={key: value}, annotations={key: value})

@@ -24,7 +24,7 @@ def test_notice_comes_a_day_before_a_node_expires_with_a_pod_without_a_controlle
     for hours, told_of in ((8, False), (10, True), (34, False)):
         by_hand = own(1, running("job", owner_kind=""), expire_after_seconds=hours * HOUR)
         found = [n.reason.message for n in decide(world(by_hand)).notices if n.reason.code == "ExpiresSoon"]
-        said = "expires at 2026-11-25 13:00 UTC, and its pod default/job is lost with the node"
+        said = "expires at 2026-11-25 13:00 UTC, and its pod default/job would be lost with the node"
         assert [said in message for message in found] == ([True] if told_of else [])
 
 

@@ -943,5 +943,8 @@ def test_replacement_node_counts_as_ready_only_once_it_is_in_its_target_groups()
     assert state("") == []
     assert [type(x) for x in state(ARN)] == [a.DisruptNode]
     assert [str(x.reason) for x in state("", 600)] == [
-        f"node {OLD.id} is not removed: NodeClaim workers-3 did not join its target groups"
+        (
+            f"node {OLD.id} is not removed: its replacement, NodeClaim workers-3, did not join its load balancer "
+            "target groups in time; check the health of their targets"
+        )
     ]

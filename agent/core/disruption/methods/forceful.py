@@ -46,7 +46,7 @@ class ForcefulMethod(DisruptionMethod):
         # The message is stored on the NodeClaim, so it names only permanent obstacles. The drain reports the others.
         for name, obstacle in simulation.stuck.items():
             if obstacle.outlook is Outlook.PERMANENT:
-                messages[name] = f"{messages[name]}; {obstacle.blocker.message}"
+                messages[name] = f"{messages[name]}; it is removed even though {obstacle.blocker.message}"
         plan.disrupt(chosen, self.reason, messages, simulation, immediately=self.drains_immediately)
 
     @override

@@ -178,7 +178,7 @@ def _blocked_repair_warnings(plan: DisruptionPlanBuilder) -> Iterator[Notice]:
         is_long_blocked = pool.name not in repairing_pools and cluster.snapshot.now - problem.due_at >= _WARN_AFTER
         if is_long_blocked or pool.name in tripped_pools:
             warned_pools.add(pool.name)
-            message = f"node {candidate.node.name} {problem}, but {blocked.message}"
+            message = f"node {candidate.node.name} {problem}, but is not replaced, because {blocked.message}"
             if blocked.kind in {BlockerKind.TOO_MANY_UNHEALTHY, BlockerKind.POOL_BUDGET}:
                 message += f"; to replace it anyway: {delete_node_command('nodeclaim', candidate.claim.name)}"
             yield Notice("NodePool", pool.name, Reason("NodeRepairBlocked", message), uid=pool.meta.uid)

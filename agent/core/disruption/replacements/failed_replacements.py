@@ -25,14 +25,17 @@ def describe_failure(cluster: ClusterState, claim: NodeClaim) -> str:
     """Return what went wrong with the first failed replacement of the NodeClaim."""
     failed_names = failed_replacements(cluster, claim)
     if not failed_names:
-        return "it has no replacement"  # their names were never recorded
+        return "Joinery stopped before it had recorded the node's replacements"
     name = failed_names[0]
     replacement = cluster.claims_by_name.get(name)
     if replacement is None or not replacement.is_true("Initialized"):
-        return f"NodeClaim {name} did not become a node"
+        return f"its replacement, NodeClaim {name}, did not become a ready node"
     if replacement.meta.deleted_at is not None:
-        return f"NodeClaim {name} is being deleted"
-    return f"NodeClaim {name} did not join its target groups"
+        return f"its replacement, NodeClaim {name}, is being deleted"
+    return (
+        f"its replacement, NodeClaim {name}, did not join its load balancer target groups in time; check the health "
+        "of their targets"
+    )
 
 
 def backoffs_after_failures(cluster: ClusterState, failed: Sequence[tuple[NodeClaim, Node]]) -> Backoffs:

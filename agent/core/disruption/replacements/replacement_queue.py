@@ -63,7 +63,8 @@ def continue_disruptions(cluster: ClusterState) -> ReplacementProgress:
         must_cancel = is_disruption_cancelled(cluster, claim)
         if must_cancel and disruption is None:
             # A crash came between tainting the node and recording the disruption on its NodeClaim.
-            cancellations.append(_cancel(claim, node, "is needed again, so it is not disrupted"))
+            explanation = "stays in service: Joinery removes the taint that an unfinished disruption left on it"
+            cancellations.append(_cancel(claim, node, explanation))
         elif must_cancel and is_repair_vetoed(cluster, claim):
             cancellations.append(_cancel(claim, node, "is not removed: it is annotated karpenter.sh/do-not-repair"))
         elif must_cancel:

@@ -46,6 +46,7 @@ from agent.core.draining.hand_overs import release_actions, released_pods, separ
 from agent.core.draining.pod_destinations import PodPlacements
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.cluster import ClusterState
+from agent.core.state.pod_owners import workload_key
 from agent.model.plan import Placement
 from agent.model.reasons import Reason
 from agent.model.times import earliest_after
@@ -123,14 +124,15 @@ def _next_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: Sc
 def _launch_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: SchedulingResult) -> Separation:
     """Return the step for replicas that no existing node can take: wait for a new node, back off, or launch one."""
     pod = replicas.pod_to_move
+    workload = workload_key(cluster.snapshot, pod)
     for claim in second_nodes.claims_launched_for(cluster, replicas):
         if second_nodes.is_starting(claim):
             return Separation(AwaitSecondNode(Placement(pod.key, claim=claim.name)))
         # The launch is over, and there is still no second node. Do not launch another at once.
         if not attempts.is_launch_counted_as_failed(cluster, replicas, claim):
             message = (
-                f"NodeClaim {claim.name} was launched for one of the replicas, but the replica could not move to that "
-                "node"
+                f"NodeClaim {claim.name} was launched so that the replicas of {workload} do not all run on node "
+                f"{replicas.node.name}, but it gave them no usable second node; Joinery tries again later"
             )
             return attempts.back_off_from_launches(cluster, replicas, message)
 
@@ -142,16 +144,16 @@ def _launch_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: 
 
     result = second_nodes.schedule_on_new_node(cluster, pod)
     if not result.launches:
-        return attempts.back_off_from_launches(cluster, replicas, _describe_impossible_launch(result))
+        return attempts.back_off_from_launches(cluster, replicas, _describe_impossible_launch(workload, result))
     message = f"{describe_colocation(cluster, replicas)}, and no other node has free capacity for one of the replicas"
     launch = replace(result.launches[0], reason=Reason(SEPARATION_REASON, message))
     return Separation(LaunchSecondNode(result.placements[0], launch))
 
 
-def _describe_impossible_launch(result: SchedulingResult) -> str:
+def _describe_impossible_launch(workload: str, result: SchedulingResult) -> str:
     """Return a message that says that no node can be launched, with the scheduler's first reason if it gave any."""
-    message = "no other node has free capacity for a replica, and no new node can be launched"
+    message = f"no other node has free capacity for a replica of {workload}, and no new node can be launched"
     for failure in result.failures:
         for _pool, reason in failure.reasons:
-            return f"{message}; {reason.message}"
+            return f"{message}: {reason.message}"
     return message

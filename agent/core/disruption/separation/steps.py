@@ -122,8 +122,8 @@ def _move_taint_changes(cluster: ClusterState, tainted_node: Node | None) -> Ite
             continue
         if needs_taint:
             message = (
-                f"node {node.name} runs all replicas of a Service, and is temporarily tainted {names.MOVE_TAINT}, so "
-                "that the replica that Joinery moves starts on another node"
+                f"node {node.name} runs all replicas of a Service, so Joinery moves one to avoid an outage if the "
+                f"node fails; the temporary taint {names.MOVE_TAINT} steers that replica to another node"
             )
         else:
             message = f"node {node.name} no longer needs the taint {names.MOVE_TAINT}"

@@ -123,7 +123,10 @@ def _is_headroom_that_can_wait(cluster: ClusterState, pod: UnplacedPod, reason: 
 def _no_target_blocker(pod: UnplacedPod) -> DisruptionBlocker:
     """Return a blocker that says why the pod gets no node, if possible with the reason of its old node's pool."""
     if pod.failure is None:
-        message = f"its pod {pod.key} needs a new node first, and Joinery cannot launch nodes at the moment"
+        message = (
+            f"its pod {pod.key} needs a new node first, and Joinery cannot launch nodes at the moment; if this lasts, "
+            "check whether Joinery is paused or cannot query EC2"
+        )
     else:
         _, first_reason = pod.failure.reasons[0]
         shown_reason = dict(pod.failure.reasons).get(pod.old_node.pool.name, first_reason)

@@ -167,8 +167,8 @@ def _cordon_request(cluster: ClusterState, candidate: Candidate, reason: ReasonC
     evictions = tuple(object_ref(pod.meta) for pod in workload_pods if pdbs_blocking_eviction(cluster, pod))
     blocker = "Longhorn" if longhorn_replicas.is_node_protected(cluster, node.name) else "a PodDisruptionBudget"
     message = (
-        f"node {node.name} should be removed, but {blocker} blocks the drain; the node is cordoned for "
+        f"Joinery wants to remove node {node.name}, but {blocker} blocks the drain; the node is cordoned for up to "
         f"{format_duration(cordon_timeout(cluster, node).total_seconds())}, so that a database or storage operator "
-        "can move pods off it"
+        "can move pods off it; if the drain is still blocked then, Joinery uncordons the node"
     )
     return CordonRequest(CordonState.CORDONED, Reason(reason, message), evictions=evictions)

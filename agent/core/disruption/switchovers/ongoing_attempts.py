@@ -135,8 +135,8 @@ def _standby_evictions(plan: DisruptionPlanBuilder, claim: NodeClaim, node: Node
         if new_node is not None and new_node.name != node.name and replicas.ready_count >= replicas.expected_count:
             reason = Reason(
                 "Switchover",
-                f"standby pod {pod.key} is evicted from node {node.name}, so that the database's primary can "
-                "switch over to a standby on another node",
+                f"standby pod {pod.key} is evicted from node {node.name} first, so that it restarts on another node "
+                "and can take over from the database's primary",
             )
             return [EvictPod(reason, object_ref(pod.meta), node.name, claim.name)]
     return []

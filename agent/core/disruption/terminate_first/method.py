@@ -123,7 +123,10 @@ def _try_to_terminate(
 
     # Pods and PodDisruptionBudgets cannot stop a repair's drain.
     if not is_repair and (obstacle := _why_drain_would_hang(plan.cluster, candidate, replace_first)):
-        message = f"{limit.description}, and it cannot be removed first: {obstacle}; {limit.advice}"
+        message = (
+            f"no replacement can be launched, because {limit.description}, and the node cannot be drained without "
+            f"one: {obstacle}; {limit.advice}"
+        )
         plan.findings.reword_blocker(candidate.node.name, method.reason, message)
         return False
     _terminate(plan, method, candidate, limit)
@@ -149,7 +152,10 @@ def _why_drain_would_hang(cluster: ClusterState, candidate: Candidate, simulatio
 def _terminate(plan: DisruptionPlanBuilder, method: DisruptionMethod, candidate: Candidate, limit: Limit) -> None:
     """Add the node's deletion to the plan. A later plan launches its replacement, like any missing node."""
     cause = method.why_disrupt(plan.cluster, candidate)
-    message = f"{cause}; the node is removed before its replacement is launched, because {limit.description}"
+    message = (
+        f"{cause}; the node is removed before its replacement is launched, because {limit.description} and the "
+        "replacement needs this node's place"
+    )
     reason = Reason(method.reason, message)
     action = DisruptNode(reason, object_ref(candidate.claim.meta), object_ref(candidate.node.meta), candidate.pool.name)
     plan.disrupt_without_simulation(action, uses_budget_of=candidate.pool)

@@ -47,9 +47,9 @@ def suspected_limit(cluster: ClusterState, candidate: Candidate) -> Limit | None
         return None
     settings = cluster.snapshot.settings
     if len(cluster.snapshot.claims) >= settings.max_nodes:
-        return Limit("maxNodes allows no more nodes", "raise that setting")
+        return Limit("maxNodes allows no more nodes", "raise the setting maxNodes")
     if settings.max_price_nano_usd is not None:  # only a guess; the caller's simulation compares the prices
-        return Limit("maxPricePerHour allows no more nodes", "raise that setting")
+        return Limit("maxPricePerHour allows no more nodes", "raise the setting maxPricePerHour")
     return None
 
 

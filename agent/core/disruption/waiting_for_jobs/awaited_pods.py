@@ -32,7 +32,8 @@ def _waiting_entry(candidate: Candidate, reason: ReasonCode, deadline_entry: Blo
     until = None
     if deadline_entry is not None:
         until = deadline_entry.until
-        deadline_name = policy_of(deadline_entry.reason).deadline_name
+        policy = policy_of(deadline_entry.reason)
+        deadline_name = "EC2's scheduled maintenance" if policy.ec2_deadline is not None else policy.deadline_name
         message += (
             f"; because of {deadline_name}, the drain can begin anyway at {until:%Y-%m-%d %H:%M} UTC, even if pods "
             "have not finished"

@@ -86,7 +86,8 @@ def _remove_taint(node: Node) -> _TaintChange | None:
     if finishing_reason(node):
         reason = Reason(
             "DisruptionBlocked",
-            f"the planned removal of node {node.name} is postponed or canceled, so the node accepts new pods again",
+            f"node {node.name} accepts new pods again: Joinery no longer waits for its pods to finish in order to "
+            "remove it",
         )
         return _TaintChange(_REMOVE_TAINT, reason)
     return None

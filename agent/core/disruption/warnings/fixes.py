@@ -62,7 +62,10 @@ def _pdb_fix(cluster: ClusterState, pdb: PodDisruptionBudget) -> str:
     maxUnavailable: 1 instead: `kubectl edit pdb -n shop web`".
     """
     if belongs_to_operator(cluster, pdb):  # the operator would undo an edit
-        return f"If all its pods are ready, {SuggestedEdit.ADD_DATABASE_INSTANCE}"
+        return (
+            "A database operator appears to manage that budget. If all of the database's pods are ready, "
+            f"{SuggestedEdit.ADD_DATABASE_INSTANCE}"
+        )
     edits = edits_to_unblock_pdb(cluster, pdb)
     verb = "edit" if SuggestedEdit.RELAX_PDB in edits else "describe"
     command = f"kubectl {verb} pdb -n {shell_quote(pdb.meta.namespace, pdb.meta.name)}"
@@ -81,4 +84,5 @@ def with_silencing_advice(warning: Notice, disruption_reason: ReasonCode) -> Not
 
 def silencing_advice(*node_names: str) -> str:
     """Return a sentence with the command that annotates the nodes do-not-disrupt, which ends their warnings."""
-    return f"To only silence this warning: {protect_nodes(*node_names)}"
+    nodes = "node" if len(node_names) == 1 else "nodes"
+    return f"To silence this warning instead, protect the {nodes} from disruption: {protect_nodes(*node_names)}"

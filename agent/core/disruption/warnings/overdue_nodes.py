@@ -82,7 +82,8 @@ def stalled_warning(cluster: ClusterState, candidate: Candidate, blocked: Sequen
 
     node = candidate.node
     state = f"has been {due.reason} since {due.since.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
-    message = f"node {node.name} {state}, but {describe_with_fix(cluster, candidate, causes[0])}"
+    cause = describe_with_fix(cluster, candidate, causes[0])
+    message = f"node {node.name} {state}, but cannot be replaced, because {cause}"
     return with_silencing_advice(Notice("Node", node.name, Reason("NodeKept", message), uid=node.meta.uid), due.reason)
 
 

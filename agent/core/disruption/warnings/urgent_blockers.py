@@ -5,6 +5,7 @@
 
 from collections.abc import Sequence
 from datetime import UTC
+from typing import Final
 
 from agent.core.disruption.methods.closed_hours import ClosedHoursMethod
 from agent.core.disruption.warnings.blocker_endings import KINDS_NEEDING_USER, may_pdb_recover
@@ -21,6 +22,12 @@ from agent.core.state.cron_windows import launches_resume_at
 from agent.core.state.disruption_policies import policy_of
 from agent.model.reasons import BlockedNode
 
+_WHY_BY_REASON: Final[dict[str, str]] = {
+    "Closed": "for its NodePool's scheduled shutdown",
+    "Maintenance": "for EC2's scheduled maintenance",
+    "Static": "to scale its NodePool down to spec.replicas",
+}
+
 
 def urgent_message(cluster: ClusterState, candidate: Candidate, blocked: Sequence[BlockedNode]) -> str:
     """Return a message about the last of the node's ``blocked`` entries that is urgent, or "" if none is."""
@@ -36,7 +43,10 @@ def urgent_message(cluster: ClusterState, candidate: Candidate, blocked: Sequenc
                 "pods"
             )
         cause = describe_with_fix(cluster, candidate, entry)
-        return f"node {entry.node} should be removed ({entry.reason}){when}, but {cause}"
+        if entry.kind == BlockerKind.ANNOTATION:
+            cause += "; to allow the drain, remove that annotation"
+        why = _WHY_BY_REASON.get(entry.reason, f"({entry.reason})")
+        return f"Joinery needs to remove node {entry.node} {why}{when}, but {cause}"
     return ""
 
 

@@ -80,9 +80,9 @@ def blocked_by_missing_instance_manager(cluster: ClusterState, candidate: Candid
         if not any(pdb_selects(pdb, pod) for pod in _running_pods(cluster, candidate.node)):
             pdb_name = f"PodDisruptionBudget {pdb.key}"
             message = (
-                f"{pdb_name} may guard the only copy of a volume, and the Longhorn instance manager pod that it "
-                f"selects is not running. {_INSTANCE_MANAGER_HINT}; delete the budget only if losing the data is "
-                "acceptable"
+                f"the node may hold the only replica of a Longhorn volume: {pdb_name} allows no eviction, and the "
+                "instance manager pod that it selects is not running. Make sure that the node is ready and not "
+                "cordoned, so that Longhorn starts that pod; delete the budget only if losing the data is acceptable"
             )
             return DisruptionBlocker(pdb_name, message, BlockerKind.DATA)
     return None

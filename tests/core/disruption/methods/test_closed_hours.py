@@ -123,7 +123,7 @@ def test_node_blocked_by_pdb_gives_warning_if_its_pool_is_closed_for_long(window
     plan = decide(world(both, pdbs=(budget,), pools=closed(window)))
     told = [notice.reason.message for notice in plan.notices if notice.reason.code == "NodeKept"]
     assert going(plan) == {}
-    assert [f"should be removed (Closed), but PodDisruptionBudget {budget.key}" in one for one in told] == [
+    assert [f"NodePool's scheduled shutdown, but PodDisruptionBudget {budget.key}" in one for one in told] == [
         True
     ] * is_told
 

@@ -120,8 +120,8 @@ def test_node_whose_pods_fit_nowhere_else_is_not_repaired_and_warning_is_reporte
     assert going(plan) == {}
     (warning,) = warned(plan)
     assert (
-        "StorageReady=False since 2026-11-25 11:00:00 UTC, but its pod default/p1 would have no node to run on"
-        in warning
+        "StorageReady=False since 2026-11-25 11:00:00 UTC, but is not replaced, because "
+        "its pod default/p1 would have no node to run on" in warning
     )
 
 
