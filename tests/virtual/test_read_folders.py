@@ -78,7 +78,7 @@ def test_further_replicas_wait_until_user_data_creates_the_directory():
         cluster.run(10 * MINUTE)
         assert not cluster.nodes()
         [problem] = problems_needing_attention(cluster.world.processes[-1].status())
-        assert f"reads the hostPath /srv/www on fixed worker {worker}" in problem.message
+        assert f"needs the hostPath /srv/www from node {worker}" in problem.message
 
         user_data = "#!/bin/bash\naws s3 sync s3://site /srv/www\n"
         cluster.cluster.change(f"/{CLASSES}/{CLASS}", {"spec": {"userData": user_data}})

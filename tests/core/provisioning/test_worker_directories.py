@@ -53,8 +53,8 @@ def test_a_further_replica_gets_no_node_and_its_reason_names_the_directory():
     [(closest_pool, reason), (_, other_reason)] = refusal.reasons
     assert closest_pool == "workers"
     assert (
-        "reads the hostPath /srv/www on fixed worker worker-1, and the userData of EC2NodeClass default"
-        in reason.message
+        "hostPath /srv/www from node worker-1, and new nodes would lack those files: "
+        "the userData of EC2NodeClass default" in reason.message
     )
     assert other_reason.mismatch == "taints"
 
@@ -105,7 +105,7 @@ def test_node_whose_pod_reads_the_directory_is_replaced_only_by_one_that_has_it(
     assert not plan.launches
     assert not going(plan)
     if reason != "Underutilized":
-        assert "reads the hostPath /srv/www on fixed worker worker-1" in kept(plan)
+        assert "needs the hostPath /srv/www from node worker-1" in kept(plan)
 
     plan = decide(site(old_node, classes=(node_class(user_data_paths=CREATES_DIRECTORY),)))
     assert going(plan) == {"workers-1": reason}
