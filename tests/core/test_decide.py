@@ -85,8 +85,8 @@ def test_existing_nodes_including_unmanaged_ones_are_used_before_launching() -> 
 @pytest.mark.parametrize(
     ("changed", "sentence"),
     [
-        ({"cpu": "9"}, "0 with cpu ≥ 9"),
-        ({"node_selector": {"kubernetes.io/arch": "arm64"}}, "0 with kubernetes.io/arch=arm64"),
+        ({"cpu": "9"}, "needs 9 CPUs, but"),
+        ({"node_selector": {"kubernetes.io/arch": "arm64"}}, "label kubernetes.io/arch=arm64, which"),
         ({"node_selector": {"example.com/team": "blue"}}, "example.com/team=blue"),
     ],
 )

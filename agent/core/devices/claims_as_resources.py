@@ -102,7 +102,10 @@ def _why_unsupported(index: DeviceIndex, spec: ResourceClaimSpec) -> str:
             "Kubernetes allows; split the ResourceClaim"
         )
     if spec.has_derived_attributes:
-        return "its claim has derivedAttributes, which Joinery does not evaluate"
+        return (
+            "its ResourceClaim uses derivedAttributes, which Joinery does not support, so no node is launched for it; "
+            "remove them from the ResourceClaim, or add a suitable node yourself"
+        )
 
     for alternatives in spec.requests:
         for request in alternatives:

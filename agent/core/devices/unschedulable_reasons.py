@@ -18,9 +18,8 @@ from agent.model.kubernetes import Taint
 from agent.model.reasons import pluralize
 
 _ALLOCATION_MODE_ADVICE: Final = (
-    "allocationMode All takes every matching device of a node, even those that other requests need or a constraint "
-    f"excludes, and one ResourceClaim can hold at most {MAX_DEVICES_PER_CLAIM} devices; use allocationMode ExactCount "
-    "with a count instead"
+    "allocationMode All takes every matching device of a node, which can conflict with other requests, a constraint "
+    f"or the limit of {MAX_DEVICES_PER_CLAIM} devices; use allocationMode ExactCount with a count instead"
 )
 _OVERLAY_ADVICE: Final = "a NodeOverlay can describe more devices (docs/nodes/dra-devices.md)"
 
@@ -38,9 +37,11 @@ def explain_no_instance_type(
 
     # Each request can be met on its own, so the problem is their combination.
     attributes = " and ".join(dict.fromkeys(constraint.attribute for constraint, _ in variant.constraints))
-    condition = f"with its constraint on {attributes}" if attributes else "together"
-    advice = f"; {_ALLOCATION_MODE_ADVICE}" if variant.claims_for_all else ""
-    return f"no instance type is known to have all the devices that the pod claims {condition}{advice}"
+    cause = "no known instance type has all the devices in the pod's ResourceClaims"
+    cause += f" and meets their constraint on {attributes}" if attributes else " at once"
+    if variant.claims_for_all:
+        return f"{cause}; {_ALLOCATION_MODE_ADVICE}"
+    return f"{cause}; request fewer devices{', or remove that constraint' if attributes else ''}"
 
 
 def _why_request_fails(
@@ -100,8 +101,8 @@ def _why_selector_fails(selector: str, devices: Sequence[Device], matches: Match
     for failure in failures:
         if failure.missing and failure.missing not in predictable_names:
             return (
-                f"it selects devices by {failure.missing}: Joinery cannot predict that value for a new node, so it "
-                "launches none; select by another attribute"
+                f"its ResourceClaim selects devices by {failure.missing}, which is not known before a launch, so "
+                "Joinery launches no node; select by another attribute"
             )
 
     selector_on_one_line = " ".join(selector.split())

@@ -33,17 +33,21 @@ def explain_price_cap(inputs: SchedulingInput, total_price: int, node_price: int
             terminating_price += min(prices)
     current_price = total_price - fallback_surcharge
 
-    message = f"nodes cost ${_usd(current_price)}/h"
-    if terminating_price:
-        message += f" (${_usd(terminating_price)}/h of it for nodes that are being removed)"
     # The surcharge is mentioned only if the node would fit without it.
-    if current_price + node_price <= price_cap:
+    needs_surcharge = current_price + node_price <= price_cap
+    counted_price = total_price if needs_surcharge else current_price
+    message = (
+        f"the cheapest suitable new node would raise the total cost of nodes from ${_usd(counted_price)}/h to "
+        f"${_usd(counted_price + node_price)}/h, above maxPricePerHour (${_usd(price_cap)})"
+    )
+    if terminating_price:
+        message += f"; ${_usd(terminating_price)}/h of the total is for nodes that are being removed"
+    if needs_surcharge:
         message += (
-            f", ${_usd(fallback_surcharge)}/h is reserved in case EC2 chooses more expensive types for the nodes "
-            "being launched"
+            f"; ${_usd(fallback_surcharge)}/h of the total is set aside in case EC2 chooses more expensive types for "
+            "the nodes being launched"
         )
-    message += f", and the cheapest suitable new node costs ${_usd(node_price)}/h more"
-    return Reason("MaxPricePerHour", f"{message}, which exceeds maxPricePerHour ${_usd(price_cap)}")
+    return Reason("MaxPricePerHour", message)
 
 
 def explain_pool_limit(

@@ -151,14 +151,17 @@ def _expired_progress(request: ProvisioningRequest) -> RequestProgress:
     """Return the progress of a request whose deadline has just passed."""
     if request.is_true("Provisioned"):
         message = (
-            f"not all of its pods were scheduled within {format_duration(BOOKING_DURATION.total_seconds())}, "
-            "so the capacity is no longer reserved"
+            "not all pods of the ProvisioningRequest were scheduled within "
+            f"{format_duration(BOOKING_DURATION.total_seconds())}, so Joinery no longer holds space on nodes for them"
         )
         return RequestProgress(request, "BookingExpired", Reason("CapacityReservationTimeExpired", message))
 
-    message = f"it was not provisioned within {format_duration(request.valid_seconds or 0)} (ValidUntilSeconds)"
+    message = (
+        f"the ProvisioningRequest expired after {format_duration(request.valid_seconds or 0)} (ValidUntilSeconds) "
+        "without being provisioned"
+    )
     if (last_condition := request.condition("Provisioned")) is not None:
-        message += f": {last_condition.message}"
+        message += f"; its last status was: {last_condition.message}"
     return RequestProgress(request, "Failed", Reason("Expired", message))
 
 
@@ -170,8 +173,8 @@ def _provisioned_progress(active: ActiveRequest, now: datetime) -> RequestProgre
             request, "BookingExpired", Reason("CapacityBookingConsumed", "all of its pods have a node")
         )
     message = (
-        f"its capacity is reserved until {request.deadline or now:%H:%M:%S} UTC; "
-        f"{active.bound_count} of {pluralize(request.count, 'pod')} are scheduled"
+        f"Joinery holds space for its pods until {request.deadline or now:%H:%M:%S} UTC; "
+        f"pods scheduled: {active.bound_count} of {request.count}"
     )
     return RequestProgress(request, "Provisioned", Reason("Booked", message), is_decided=False)
 
@@ -204,12 +207,13 @@ def _unprovisioned_progress(
         starting_nodes = {(placement.node, placement.claim, placement.launch) for placement in placements}
         fitting_count = request.count - len(keys_without_ready_node)
         nodes_text = pluralize(len(starting_nodes), "node")
-        message = f"there is capacity for {fitting_count} of {pods_text}; waiting for {nodes_text} to start"
+        message = f"waiting for {nodes_text} to start; pods that fit on ready nodes: {fitting_count} of {request.count}"
         return RequestProgress(request, "Provisioning", Reason(_NODES_STARTING, message))
 
     # Some pods have neither a placement nor a failure, so this cycle did not try to find a node for them.
     if cluster.snapshot.configmap.paused:
-        return RequestProgress(request, "Waiting", Reason("Paused", "no nodes are launched until `joinery resume`"))
+        message = "Joinery is paused and launches no nodes; to continue: `joinery resume`"
+        return RequestProgress(request, "Waiting", Reason("Paused", message))
     return _unchanged_progress(request)
 
 

@@ -45,7 +45,9 @@ def build_result(
 
     reason_by_pod = dict(excluded_pods)
     for key, cause in cause_by_stuck_pod.items():
-        reason_by_pod[key] = Reason("FailedScheduling", f"{cause}; other pods are placed first")
+        reason_by_pod[key] = Reason(
+            "FailedScheduling", f"{cause}; Joinery places other pods first, and then tries again"
+        )
     # A failure has one reason for each NodePool. The name "" marks a reason that applies to all pools.
     failures = [SchedulingFailure(key, (("", reason),)) for key, reason in reason_by_pod.items()]
     failures += unplaced_pods

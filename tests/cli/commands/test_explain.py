@@ -42,12 +42,15 @@ def test_pending_pod_shows_its_new_node_and_result_of_each_pool(tmp_path: Path) 
     ]
 
 
-def test_unschedulable_pod_shows_plan_reasons_with_type_counts(tmp_path: Path) -> None:
+def test_unschedulable_pod_shows_plan_reasons_with_the_unmet_constraint(tmp_path: Path) -> None:
     arguments = world(tmp_path, pool(), pod("p", nodeSelector={"kubernetes.io/arch": "arm64"}))
     body = explained("pod/default/p", *arguments)
     assert (body["state"], body["message"]) == ("Refused", "Joinery is not launching a node for it")
     assert body["reasons"] == planned(arguments)["unschedulable"][0]["reasons"]
-    assert "of 1 instance type, none has kubernetes.io/arch=arm64" in body["reasons"][0]["message"]
+    assert (
+        "the pod requires the node label kubernetes.io/arch=arm64, which the NodePool does not provide"
+        in body["reasons"][0]["message"]
+    )
     assert body["nodePools"] == [
         {
             "nodePool": "default",
@@ -59,7 +62,7 @@ def test_unschedulable_pod_shows_plan_reasons_with_type_counts(tmp_path: Path) -
     ]
     assert run("pod/p", *arguments).stdout.splitlines() == [
         "pod default/p: Joinery is not launching a node for it",
-        "  x default: of 1 instance type, none has kubernetes.io/arch=arm64",
+        "  x default: the pod requires the node label kubernetes.io/arch=arm64, which the NodePool does not provide",
         (
             "    Remove this requirement from the pod, "
             f"or let the NodePool launch nodes with {names.ARCH}=arm64 (its types have amd64)."
@@ -75,7 +78,10 @@ def test_pools_with_same_reason_are_grouped_and_tainted_pools_are_only_listed(tm
 
     lines = run("pod/p", *world(tmp_path, *others, pool("web"), pool("workers"), arm)).stdout.splitlines()
 
-    assert lines[1] == "  x web, workers: of 1 instance type, none has kubernetes.io/arch=arm64"
+    assert (
+        lines[1] == "  x web, workers: the pod requires the node label kubernetes.io/arch=arm64, "
+        "which the NodePool does not provide"
+    )
     assert lines[3:] == ["  x 3 other NodePools have taints that the pod does not tolerate", "    auth, batch, chat"]
 
 

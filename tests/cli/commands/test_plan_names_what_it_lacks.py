@@ -66,7 +66,7 @@ def test_pods_that_request_no_memory_are_named(tmp_path: Path) -> None:
 
 def test_control_plane_nodes_are_never_launched_and_pool_cannot_use_their_label(tmp_path: Path) -> None:
     said = run(*GENERAL, *files(tmp_path, workload(nodeSelector={names.CONTROL_PLANE: ""}))).stdout
-    assert "the pod requires a control plane node, and Joinery launches none" in said
+    assert "Joinery launches no control plane nodes" in said
     posing = pool()
     posing["spec"]["template"]["metadata"] = {"labels": {names.CONTROL_PLANE: ""}}
     checked = CliRunner().invoke(root, ["check", *files(tmp_path, posing)])

@@ -111,7 +111,7 @@ def fleet_of(asked: Snapshot) -> StatusDocument:
 def test_status_shows_booked_nodes_and_request_that_needs_user_action() -> None:
     booked = fleet_of(provisioned())
     assert {node.phase for node in booked.nodes} == {"Booked"}
-    assert "Provisioned, its capacity is reserved until 12:10:00 UTC" in status_text.format_status(
+    assert "Provisioned, Joinery holds space for its pods until 12:10:00 UTC" in status_text.format_status(
         booked, status_text.Screen()
     )
     too_large = fleet_of(build.snapshot(provisioning_requests=(request(cpu="64"),)))

@@ -91,13 +91,13 @@ def test_claim_launches_cheapest_type_that_satisfies_it(tmp_path: Path, devices:
     [
         (
             request(f"{ATTRIBUTES}.uuid == 'GPU-1'"),
-            "selects devices by uuid: Joinery cannot predict that value for a new node",
+            "selects devices by uuid, which is not known before a launch",
         ),
         (request(f"{ATTRIBUTES}.driverVersion.major() >= 580"), "selects devices by driverVersion"),
         (request(f"{ATTRIBUTES}.?driverVersion.orValue(semver('1.0.0')).major() < 500"), "by driverVersion"),
         (request(f"!has({ATTRIBUTES}.uuid)"), "selects devices by uuid"),
         (request(memory_at_least("1Ti")), "no instance type is known to have a device for which"),
-        (request(memory_at_least("200Gi")), "0 with the devices that the pod claims; allow types that have such"),
+        (request(memory_at_least("200Gi")), "enough; allow types that have such devices in the NodePool"),
         (request(count=9), "claims 9 devices of DeviceClass gpu.nvidia.com, and no instance type has more than 8"),
         (request(count=33), "more than 32 devices"),
         (request(of="fpga"), "its DeviceClass fpga does not exist"),
@@ -157,7 +157,7 @@ def test_each_pod_gets_its_own_reason(tmp_path: Path) -> None:
     first, second, third = (one["reasons"][0]["message"] for one in answer["unschedulable"])
     assert "default/one" in first
     assert "default/two" in second
-    assert "cpu" in third
+    assert "999 CPUs" in third
 
 
 def test_a_missing_template_is_named(tmp_path: Path) -> None:

@@ -43,7 +43,7 @@ def test_unschedulable_pod_is_explained_with_the_reasons_of_the_plan() -> None:
     assert found.state == "Refused"
     assert found.failure == decide(world).scheduling_failures[0]
     assert [a.reason for a in found.pools] == [reason for _, reason in decide(world).scheduling_failures[0].reasons]
-    assert "of 3 instance types, none has memory ≥ 500Gi" in str(found.pools[0].reason)
+    assert "needs 500Gi of memory, but none of the NodePool's 3 instance types" in str(found.pools[0].reason)
 
 
 def test_pod_that_needs_a_new_node_is_explained_with_its_launch() -> None:

@@ -119,7 +119,7 @@ def test_container_oom_killed_twice_counts_for_the_nodes_remaining_memory_and_ge
     assert (bought(plan), evicted(plan)) == (["t3.medium"], [])
     assert (
         plan.launches[0].reason.message
-        == "capacity for pod default/db-v1-0, which has run out of memory again on its current node"
+        == "the new node is for pod default/db-v1-0, which ran out of memory again on its current node"
     )
     (listed, _) = find_low_requests(replace(cluster, in_process_state=plan.in_process_state))
     assert listed.used_mib > 2700

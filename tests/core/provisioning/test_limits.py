@@ -58,7 +58,7 @@ def test_running_node_counts_against_the_price_cap_whatever_its_nodeclass_now_al
 
     blind = decide(there)
     assert sum(launch.price_nano_usd for launch in blind.launches) == (0 if lost == "type" else 80_000_000)
-    assert ("the price of NodeClaim old (old.8) is not known" in str(blind.scheduling_failures)) == (lost == "type")
+    assert ("type old.8 (NodeClaim old) is not known" in str(blind.scheduling_failures)) == (lost == "type")
 
 
 def test_price_cap_is_spent_on_the_nodes_that_fit_the_most_pods() -> None:
@@ -103,18 +103,18 @@ def test_min_values_take_no_more_of_the_cap_than_they_need() -> None:
 
 def test_unschedulable_reason_quotes_the_price_of_the_plan() -> None:
     plan = decide(world(workload("burst", 100, "1500m"), cap=1.03))
-    assert figures(plan) == [sum(launch.price_nano_usd for launch in plan.launches) / 1e9, 0.08, 1.03]
+    assert figures(plan) == [sum(launch.price_nano_usd for launch in plan.launches) / 1e9, 1.04, 1.03]
 
 
 def test_unschedulable_reason_names_the_amount_reserved_for_an_in_flight_launch() -> None:
     either = (Requirement(names.INSTANCE_TYPE, "In", ("c.2", "c.8")),)
     coming = claim(meta=meta("workers-1"), requirements=either)
-    assert figures(decide(world(workload("web", 1, "4"), cap=0.4, claims=(coming,)))) == [0.08, 0.24, 0.16, 0.4]
+    assert figures(decide(world(workload("web", 1, "4"), cap=0.4, claims=(coming,)))) == [0.32, 0.48, 0.4, 0.24]
 
 
 def test_unschedulable_reason_names_the_cost_of_terminating_nodes() -> None:
     leaving = claim(instance=machine(), meta=meta("workers-1", labels={names.INSTANCE_TYPE: "c.8"}, deleted_at=NOW))
-    assert figures(decide(world(workload("web", 1, "4"), cap=0.4, claims=(leaving,)))) == [0.32, 0.32, 0.16, 0.4]
+    assert figures(decide(world(workload("web", 1, "4"), cap=0.4, claims=(leaving,)))) == [0.32, 0.48, 0.4, 0.32]
 
 
 def _random_pool(chance: random.Random, name: str) -> NodePool:

@@ -85,7 +85,7 @@ def test_request_is_provisioned_only_when_its_last_node_is_ready() -> None:
     assert [launch.draft.annotations[names.BOOKED_FOR] for launch in decide(asked).launches] == ["default/train"] * 4
     most = decide(with_nodes(asked, ready=3))
     assert written(most) == {"train": ("Provisioned", "False", "NodesStarting")}
-    assert message(most) == "there is capacity for 3 of 4 pods; waiting for 1 node to start"
+    assert message(most) == "waiting for 1 node to start; pods that fit on ready nodes: 3 of 4"
     assert (most.launches, disrupted(most), opened(most)) == ((), [], [])
     every = decide(with_nodes(asked))
     assert written(every) == {"train": ("Provisioned", "True", "CapacityIsProvisioned")}
@@ -270,7 +270,10 @@ def test_request_fails_after_valid_until_seconds_and_says_what_was_missing() -> 
     assert decide(asked).next_at == NOW + timedelta(seconds=60)
     plan = decide(replace(asked, now=NOW + timedelta(seconds=60)))
     assert written(plan) == {"train": ("Failed", "True", "Expired")}
-    assert message(plan) == "it was not provisioned within 1m (ValidUntilSeconds): at its limit"
+    assert message(plan) == (
+        "the ProvisioningRequest expired after 1m (ValidUntilSeconds) without being provisioned; "
+        "its last status was: at its limit"
+    )
 
 
 def test_a_request_without_its_template_waits_and_says_so() -> None:

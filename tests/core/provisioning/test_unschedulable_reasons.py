@@ -61,8 +61,9 @@ def requiring(*requirements: tuple[str, Operator, tuple[str, ...]], **labels: st
 
 def test_a_label_that_no_type_has_is_named_alone() -> None:
     assert why(pod(node_selector={names.ARCH: "s390x"})) == (
-        "of 3 instance types, none has kubernetes.io/arch=s390x; remove this requirement from the pod, "
-        "or let the NodePool launch nodes with kubernetes.io/arch=s390x (its types have amd64, arm64)"
+        "the pod requires the node label kubernetes.io/arch=s390x, which the NodePool does not provide; remove "
+        "this requirement from the pod, or let the NodePool launch nodes with kubernetes.io/arch=s390x (its types "
+        "have amd64, arm64)"
     )
 
 
@@ -70,24 +71,23 @@ def test_pool_requirement_for_an_ec2_label_that_no_type_has_is_reported() -> Non
     for label in ("placement-group-id", "nitro-sandbox"):
         asked = requiring((f"karpenter.k8s.aws/{label}", "In", ("pg-1",)))
         assert (
-            why(pod(), asked) == f"of 3 instance types, none has {label}=pg-1; change that requirement of the NodePool"
+            why(pod(), asked)
+            == f"no available instance type meets the NodePool's requirement {label}=pg-1; change that requirement"
         )
 
 
 def test_two_labels_that_no_type_has_both_are_named_as_a_pair() -> None:
     assert why(pod(node_selector={names.ARCH: "arm64", names.ZONE: ZONE_C})) == (
-        "of 3 instance types, 1 has kubernetes.io/arch=arm64, and that one does not have "
-        "topology.kubernetes.io/zone=ap-northeast-2c; "
-        "no type has both kubernetes.io/arch=arm64 and topology.kubernetes.io/zone=ap-northeast-2c; "
-        "remove one of them from the pod"
+        "the pod requires kubernetes.io/arch=arm64 and topology.kubernetes.io/zone=ap-northeast-2c, but no "
+        "instance type of the NodePool has both; remove one of them from the pod"
     )
 
 
 def test_request_that_no_type_fits_is_reported_with_the_largest_available_amount() -> None:
     wanted = Resources(1000, GIB, 1, 0, ((GPU, 2),))
     assert why(pod(requests=wanted)) == (
-        "of 3 instance types, none has nvidia.com/gpu ≥ 2 free for pods; these types have at most 1: "
-        "request less, or allow larger types"
+        "the pod needs 2 of nvidia.com/gpu, but none of the NodePool's 3 instance types has enough; a node would "
+        "have at most 1 free for pods: request less, or allow larger types"
     )
 
 
@@ -107,10 +107,10 @@ def test_advice_for_ephemeral_storage_is_a_larger_root_disk_and_not_larger_types
 def test_request_and_label_that_exclude_each_other_are_named_as_a_pair() -> None:
     wanted = Resources(1000, GIB, 1, 0, ((GPU, 1),))
     assert why(pod(requests=wanted, node_selector={names.ZONE: ZONE_A})) == (
-        "of 3 instance types, 2 have topology.kubernetes.io/zone=ap-northeast-2a, and none of those has "
-        "nvidia.com/gpu ≥ 1 free for pods; "
-        "types with topology.kubernetes.io/zone=ap-northeast-2a have at most 0: "
-        "request less, or remove topology.kubernetes.io/zone=ap-northeast-2a"
+        "the pod needs 1 of nvidia.com/gpu, but none of the NodePool's 2 instance types with "
+        "topology.kubernetes.io/zone=ap-northeast-2a has enough; types with "
+        "topology.kubernetes.io/zone=ap-northeast-2a have at most 0: request less, or remove "
+        "topology.kubernetes.io/zone=ap-northeast-2a"
     )
 
 
@@ -161,7 +161,8 @@ def test_affinity_rules_are_named_only_where_they_prevent_scheduling() -> None:
     assert sentence.startswith(f"the podAntiAffinity of other pods (topologyKey {zone}) keeps this pod out of ")
     alone = neighbours.planned(*app(1, "alone", affinity=(term(),), anti_affinity=(term(app="nobody"),)))
     assert neighbours.why(alone) == (
-        f"its podAffinity requires the same {zone} as a pod with app=web, but no such pod is where it could run"
+        f"its podAffinity requires the same {zone} as a pod with app=web, "
+        "but there is none in any location that this pod can use"
     )
     both = app(3, affinity=(term(),), anti_affinity=(term(app="db"),))
     there, bound = neighbours.fixed("n", ZONE_A), (neighbours.running("n"), neighbours.running("n", "db"))
@@ -177,18 +178,15 @@ def test_affinity_rules_are_named_only_where_they_prevent_scheduling() -> None:
 
 def test_pool_requirement_that_no_type_meets_is_reported_with_the_available_values() -> None:
     assert why(pod(), requiring((names.ZONE, "In", (ZONE_A,)), (names.ARCH, "In", ("x86_64",)))) == (
-        "of 3 instance types, 2 have topology.kubernetes.io/zone=ap-northeast-2a, and none of those has "
-        "kubernetes.io/arch=x86_64; "
-        "change that requirement of the NodePool (the known values are amd64, arm64)"
+        "no available instance type meets the NodePool's requirement kubernetes.io/arch=x86_64 (they have amd64, "
+        "arm64); change that requirement"
     )
 
 
 def test_two_requirements_of_a_pool_that_no_type_meets_together_are_named_as_a_pair() -> None:
     assert why(pod(), requiring((names.ARCH, "In", ("arm64",)), (names.ZONE, "In", (ZONE_C,)))) == (
-        "of 3 instance types, 1 has kubernetes.io/arch=arm64, and that one does not have "
-        "topology.kubernetes.io/zone=ap-northeast-2c; "
-        "no type has both kubernetes.io/arch=arm64 and topology.kubernetes.io/zone=ap-northeast-2c; "
-        "change one of the NodePool's requirements"
+        "no available instance type meets the NodePool's requirement topology.kubernetes.io/zone=ap-northeast-2c "
+        "together with kubernetes.io/arch=arm64; change one of them"
     )
 
 
@@ -196,7 +194,7 @@ def test_types_that_cannot_be_launched_are_reported_as_unavailable() -> None:
     small = instance_type("small", 2, 4, 0.05)
     gone = tuple(msgspec.structs.replace(offering, available=False) for offering in small.offerings)
     none = (
-        "of 1 instance type, none is available to launch at the moment; if this lasts, allow more "
+        "none of the instance types of its EC2NodeClass can be launched at the moment; if this lasts, allow more "
         "instance types or zones"
     )
     assert why(pod(), types=(msgspec.structs.replace(small, offerings=gone),)) == none
@@ -206,43 +204,45 @@ def test_types_that_cannot_be_launched_are_reported_as_unavailable() -> None:
 def test_daemonsets_that_fit_no_type_are_reported_as_the_reason() -> None:
     agent = DaemonSet(Meta("agent", namespace="kube-system"), pod(requests=Resources(64_000, GIB, 1)))
     assert why(pod(), daemonsets=(agent,)) == (
-        "of 3 instance types, none is large enough for the DaemonSets that would run on it; "
-        "allow larger types in the NodePool's requirements"
+        "none of its instance types is large enough for the DaemonSets that would run on it; allow larger types in"
+        " the NodePool's requirements"
     )
 
 
 def test_conflict_between_pod_and_pool_is_reported_with_the_pools_requirement() -> None:
     amd = requiring((names.ARCH, "In", ("amd64",)))
     assert why(pod(node_selector={names.ARCH: "arm64"}), amd) == (
-        "of 3 instance types, 2 are allowed by the NodePool, and none of those has "
-        "kubernetes.io/arch=arm64; the NodePool has "
-        "kubernetes.io/arch=amd64; remove kubernetes.io/arch=arm64 from the pod, or allow it in the NodePool"
+        "the pod requires the node label kubernetes.io/arch=arm64, which the NodePool does not provide; the "
+        "NodePool has kubernetes.io/arch=amd64; remove kubernetes.io/arch=arm64 from the pod, or allow it in the "
+        "NodePool"
     )
     assert why(pod(node_selector={names.INSTANCE_TYPE: "arm"}), amd) == (
-        "of 3 instance types, 2 are allowed by the NodePool, and none of those has "
-        "node.kubernetes.io/instance-type=arm; no type matches both "
-        "this requirement of the pod and the NodePool's kubernetes.io/arch=amd64; "
+        "the pod requires the node label node.kubernetes.io/instance-type=arm, which the NodePool does not "
+        "provide; no type matches both this requirement of the pod and the NodePool's kubernetes.io/arch=amd64; "
         "remove this requirement from the pod, or relax the NodePool's requirements"
     )
     assert why(pod(requests=Resources(1000, GIB, 1, 0, ((GPU, 1),))), requiring((names.ZONE, "In", (ZONE_A,)))) == (
-        "of 3 instance types, 2 are allowed by the NodePool, and none of those has nvidia.com/gpu ≥ 1 "
-        "free for pods; types with the NodePool's "
-        "topology.kubernetes.io/zone=ap-northeast-2a have none: request less, or relax the NodePool's requirements"
+        "the pod needs 1 of nvidia.com/gpu, but none of the NodePool's 2 instance types has enough; a node would "
+        "have none: request less, or relax the NodePool's requirement topology.kubernetes.io/zone=ap-northeast-2a"
     )
 
 
 def test_custom_nodepool_and_hostname_labels_have_their_own_advice() -> None:
     labelled = requiring(team="a")
     assert why(pod(node_selector={"team": "b"}), labelled).endswith(
-        "none has team=b; the NodePool has team=a; remove team=b from the pod, or allow it in the NodePool"
+        "the pod requires the node label team=b, which the NodePool does not provide; the NodePool has team=a; "
+        "remove team=b from the pod, or allow it in the NodePool"
     )
     assert why(pod(node_selector={"disk": "ssd"})).endswith(
-        "none has disk=ssd; the pod requires this node label; remove that requirement, "
-        "or set disk in the NodePool's spec.template.metadata.labels"
+        "the pod requires the node label disk=ssd, which the NodePool does not provide; remove this requirement "
+        "from the pod, or set disk in the NodePool's spec.template.metadata.labels"
     )
-    assert why(pod(node_selector={names.NODEPOOL: "other"})).endswith("=other; the pod selects another NodePool")
+    assert why(pod(node_selector={names.NODEPOOL: "other"})).endswith(
+        "=other, which the NodePool does not provide; the pod selects another NodePool"
+    )
     assert why(pod(node_selector={names.HOSTNAME: "ip-1"})).endswith(
-        "=ip-1; the name of a new node is not known in advance; remove this requirement from the pod"
+        "=ip-1, which the NodePool does not provide; the name of a new node is not known in advance; remove this "
+        "requirement from the pod"
     )
 
 
@@ -256,7 +256,7 @@ def test_reason_says_that_the_other_node_affinity_terms_match_no_type_either() -
 
 def test_resource_that_no_type_has_gets_the_advice_to_use_a_node_overlay() -> None:
     assert why(pod(requests=Resources(1000, GIB, 1, 0, (("example.com/fpga", 1),)))) == (
-        "of 3 instance types, none has example.com/fpga ≥ 1 free for pods; "
+        "the pod needs 1 of example.com/fpga, but none of the NodePool's 3 instance types has enough; "
         "no instance type is known to have example.com/fpga; "
         "if some types do have this resource, declare it in a NodeOverlay (spec.capacity)"
     )

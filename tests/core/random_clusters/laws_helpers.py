@@ -22,4 +22,4 @@ def bought_again(found: Case, again: Json) -> list[str]:
 
 def waiting(plan: Json) -> set[str]:
     """Pods that are told to wait for others, which they may turn out to be in the way of."""
-    return {u["pod"] for u in plan["unschedulable"] if "other pods are placed first" in u["reasons"][0]["message"]}
+    return {u["pod"] for u in plan["unschedulable"] if "places other pods first" in u["reasons"][0]["message"]}

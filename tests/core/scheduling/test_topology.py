@@ -446,7 +446,7 @@ def test_the_ports_of_a_daemonset_count_on_new_nodes() -> None:
                 "ap-northeast-2b",
             ),
         ),
-        (app(4, spread=(spread(min_domains=4),)), ("minDomains", "3 domains of the 4")),
+        (app(4, spread=(spread(min_domains=4),)), ("minDomains", "3 of the 4 domains")),
         (
             app(4, anti_affinity=(term(),)),
             ("podAntiAffinity forbids the same topology.kubernetes.io/zone as a pod with app=web",),

@@ -331,7 +331,7 @@ def test_pod_with_more_volumes_than_any_type_attaches_is_reported_as_unschedulab
         )
     )
     assert plan.launches == ()
-    assert f"0 with {DIMENSION} ≥ 3" in plan.scheduling_failures[0].reasons[0][1].message
+    assert f"needs 3 of {DIMENSION}, but" in plan.scheduling_failures[0].reasons[0][1].message
 
 
 def test_attach_limit_reported_by_nodes_of_a_type_overrides_the_estimate() -> None:

@@ -51,7 +51,8 @@ def test_static_nodepool_node_without_pending_pods_shows_why_it_is_launched(tmp_
     lines = [" ".join(line.split()) for line in shown.stdout.splitlines()]
     assert lines[0] == "+ launch spot m5.large eu-west-1b $0.041/h pool default 1 pending pod: default/a"
     assert lines[1] == (
-        "+ launch spot m5.large eu-west-1b $0.041/h pool default NodePool default keeps 2 nodes and needs 2 more"
+        "+ launch spot m5.large eu-west-1b $0.041/h pool default "
+        "NodePool default is below its target of 2 nodes; adding 2"
     )
 
 
@@ -71,9 +72,8 @@ def test_static_nodepool_that_gets_fewer_nodes_than_its_replicas_is_reported(tmp
     static["spec"]["template"]["spec"]["requirements"] = wanted
     shown = run(*world(tmp_path, static))
     assert shown.stderr == (
-        "note: NodePool default keeps 2 nodes, but none can be launched: of 1 instance type, none has "
-        "kubernetes.io/arch=arm64; "
-        "change that requirement of the NodePool (the known values are amd64)\n"
+        "note: NodePool default is below its target of 2 nodes, but none can be launched: no available instance type "
+        "meets the NodePool's requirement kubernetes.io/arch=arm64 (they have amd64); change that requirement\n"
     )
     held = run(*world(tmp_path, pool(replicas=2)), "--set", "maxNodes=1")
     assert (

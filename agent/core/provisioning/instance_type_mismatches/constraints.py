@@ -40,8 +40,8 @@ class Constraint(NamedTuple):
 class Narrowing(NamedTuple):
     """The result of applying constraints until one leaves no offering."""
 
-    steps: list[tuple[int, str]]
-    """For each constraint that has ruled out offerings, how many types are left, and a text such as "has team=a"."""
+    limiting: list[Constraint]
+    """Those of the ``applied`` constraints that have ruled out offerings."""
     applied: list[Constraint]
     remaining: OfferingMask
     """The offerings that meet the ``applied`` constraints."""
@@ -49,18 +49,18 @@ class Narrowing(NamedTuple):
     """The next constraint, which none of them meets. None if all were applied."""
 
 
-def narrow(offerings: OfferingIndex, remaining: OfferingMask, constraints: Iterable[Constraint]) -> Narrowing:
-    steps: list[tuple[int, str]] = []
+def narrow(remaining: OfferingMask, constraints: Iterable[Constraint]) -> Narrowing:
+    limiting: list[Constraint] = []
     applied: list[Constraint] = []
     for constraint in constraints:
         narrowed = remaining & constraint.mask
-        if narrowed != remaining:
-            steps.append((offerings.count_types(narrowed), f"has {constraint.text}"))
         if not narrowed:
-            return Narrowing(steps, applied, remaining, unmet=constraint)
+            return Narrowing(limiting, applied, remaining, unmet=constraint)
+        if narrowed != remaining:
+            limiting.append(constraint)
         remaining = narrowed
         applied.append(constraint)
-    return Narrowing(steps, applied, remaining, unmet=None)
+    return Narrowing(limiting, applied, remaining, unmet=None)
 
 
 def find_conflict(constraint: Constraint, applied: Iterable[Constraint]) -> Constraint | None:

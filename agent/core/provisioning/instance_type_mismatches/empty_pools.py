@@ -1,6 +1,6 @@
 """Explains why a NodePool has no instance type for any pod, and what to change.
 
-The message shows how many types each of the pool's requirements leaves, up to the one that leaves none.
+The message names the first of the pool's requirements that leaves no type.
 An *offering* is an instance type in one zone with one capacity type. A *mask* is a set of them, as the bits of an int.
 """
 
@@ -17,7 +17,6 @@ from agent.core.provisioning.instance_type_mismatches.constraints import (
 )
 from agent.core.provisioning.instance_type_mismatches.label_advice import advice_for_missing_reservation
 from agent.core.provisioning.instance_type_mismatches.wording import (
-    describe_narrowing,
     describe_reserved_memory,
     list_if_few,
 )
@@ -38,37 +37,32 @@ def explain_no_types(offerings: OfferingIndex, pool_name: PoolName) -> str:
         return f"{example.name} has no memory for pods, since {describe_reserved_memory(example)}; allow larger types"
 
     class_offerings = ClassOfferings.of(offerings, template.pool)
-    type_count = len(template.types)
-    steps: list[tuple[int, str]] = []
     remaining = class_offerings.index.mask_where(lambda _: True)  # an index holds only what can be launched now
-    available_count = class_offerings.index.count_types(remaining)
-    if available_count < type_count:
-        steps.append((available_count, "is available to launch at the moment"))
-        if not remaining:
-            return f"{describe_narrowing(type_count, steps)}; if this lasts, allow more instance types or zones"
+    if template.types and not remaining:
+        return (
+            "none of the instance types of its EC2NodeClass can be launched at the moment; if this lasts, allow more "
+            "instance types or zones"
+        )
 
-    narrowing = narrow(class_offerings.index, remaining, pool_constraints(class_offerings.index, template.pool))
-    steps += narrowing.steps
+    narrowing = narrow(remaining, pool_constraints(class_offerings.index, template.pool))
     if narrowing.unmet is not None:
-        advice = _advice_for_pool(class_offerings, narrowing.unmet, narrowing.applied)
-        return f"{describe_narrowing(type_count, steps)}; {advice}"
-    steps.append((0, "is large enough for the DaemonSets that would run on it"))
-    return f"{describe_narrowing(type_count, steps)}; allow larger types in the NodePool's requirements"
+        return _explain_requirement(class_offerings, narrowing.unmet, narrowing.applied)
+    return (
+        "none of its instance types is large enough for the DaemonSets that would run on it; allow larger types in "
+        "the NodePool's requirements"
+    )
 
 
-def _advice_for_pool(class_offerings: ClassOfferings, constraint: Constraint, applied: Iterable[Constraint]) -> str:
-    """Return advice for a pool requirement that leaves no instance type after the ``applied`` ones."""
+def _explain_requirement(class_offerings: ClassOfferings, constraint: Constraint, applied: Iterable[Constraint]) -> str:
+    """Explain, with advice, a pool requirement that leaves no instance type after the ``applied`` ones."""
     requirements = Requirements.of(class_offerings.pool.requirements)
+    cause = f"no available instance type meets the NodePool's requirement {constraint.text}"
     if advice := advice_for_missing_reservation(class_offerings, constraint.key, requirements):
-        return advice
+        return f"{cause}; {advice}"
     if not constraint.mask:
         known_values = list_if_few(class_offerings.label_values(constraint.key))
-        hint = f" (the known values are {known_values})" if known_values is not None else ""
-        return f"change that requirement of the NodePool{hint}"
+        hint = f" (they have {known_values})" if known_values is not None else ""
+        return f"{cause}{hint}; change that requirement"
     conflict = find_conflict(constraint, applied)
-    if conflict is None:
-        return (
-            "each requirement matches some types, but no type matches them all; change one of the NodePool's "
-            "requirements"
-        )
-    return f"no type has both {conflict.text} and {constraint.text}; change one of the NodePool's requirements"
+    others = "its other requirements" if conflict is None else conflict.text
+    return f"{cause} together with {others}; change one of them"

@@ -62,10 +62,7 @@ def advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: Const
     pool_values = offerings.label_values(offerings.mask_of_pool(pool.name), key)
     is_custom_label = not pool_values and not class_offerings.label_values(key)
     if is_custom_label:
-        return (
-            f"the pod requires this node label; remove that requirement, or set {key} in the NodePool's "
-            "spec.template.metadata.labels"
-        )
+        return f"remove this requirement from the pod, or set {key} in the NodePool's spec.template.metadata.labels"
     known_values = list_if_few(pool_values)
     hint = f" (its types have {known_values})" if known_values is not None else ""
     return f"remove this requirement from the pod, or let the NodePool launch nodes with {constraint.text}{hint}"
@@ -77,8 +74,8 @@ def _advice_for_special_label(key: str, values: ValueSet, group: PodGroup) -> st
         return "it is a Windows pod, and Joinery launches only Linux nodes"
     if key in {names.CONTROL_PLANE, "node-role.kubernetes.io/master"}:
         return (
-            "the pod requires a control plane node, and Joinery launches none; free up capacity on the control "
-            "plane, or remove that requirement from the pod"
+            "Joinery launches no control plane nodes: free up capacity on the existing ones, or remove this "
+            "requirement from the pod"
         )
     if key == _LEGACY_NODEPOOL_LABEL:
         return f"since Karpenter 0.32 that label is called {names.NODEPOOL}; use that name in the pod"
@@ -121,7 +118,7 @@ def advice_for_missing_reservation(class_offerings: ClassOfferings, key: str, re
 
 def advice_for_label_conflict(earlier: Constraint, later: Constraint, group: PodGroup) -> str:
     """Return advice for a pod with two requirements on labels that no instance type meets together."""
-    cause = f"no type has both {earlier.text} and {later.text}"
+    cause = f"the pod requires {earlier.text} and {later.text}, but no instance type of the NodePool has both"
     # A constraint that comes from a volume cannot be removed from the pod, so the other one has to be.
     for of_volume, removable in ((earlier, later), (later, earlier)):
         if volume := describe_volume(group, of_volume.key):

@@ -1,9 +1,9 @@
 """Explains why a NodePool has no instance type for a pod, and what to change.
 
 "No instance type fits" does not help a user who has ten constraints. So the constraints are applied one after the
-other, and the message shows how many types each leaves, up to the one that leaves none:
+other, and the message names the one that leaves no type:
 
-    of 800 instance types, 120 are allowed by the NodePool, and none of those has cpu ≥ 200 free for pods; ...
+    the pod needs 200 CPUs, but none of the NodePool's 120 instance types has enough; a node would have at most 96 ...
 
 If two constraints leave no type only in combination, the advice names both.
 
@@ -11,8 +11,9 @@ An *offering* is an instance type in one zone with one capacity type. A *mask* i
 """
 
 from agent.core.provisioning.bin_packing.offering_index import OfferingIndex
-from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, union
+from agent.core.provisioning.bin_packing.offering_masks import OfferingMask, lowest_bit, union
 from agent.core.provisioning.instance_type_mismatches.constraints import (
+    Constraint,
     Narrowing,
     find_conflict,
     narrow,
@@ -25,7 +26,6 @@ from agent.core.provisioning.instance_type_mismatches.request_advice import (
     advice_for_request,
     advice_for_request_conflict,
 )
-from agent.core.provisioning.instance_type_mismatches.wording import describe_narrowing
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.node_affinity import without_redundant_alternatives
 from agent.core.scheduling.taints import format_taint
@@ -70,17 +70,8 @@ def why_incompatible(offerings: OfferingIndex, pool: NodePool, group: PodGroup) 
 
 
 def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask: OfferingMask, group: PodGroup) -> str:
-    """Return a message that shows how the pod's constraints narrow the pool's types down to none, with advice."""
-    class_type_count = len(template_of(offerings, pool.name).types)
-    pool_type_count = offerings.count_types(pool_mask)
-    steps = [(pool_type_count, "is allowed by the NodePool")] if pool_type_count < class_type_count else []
-
-    narrowing = narrow(offerings, pool_mask, pod_constraints(offerings, pool_mask, group))
-    summary = describe_narrowing(class_type_count, steps + narrowing.steps)
-    return f"{summary}; {_advice(offerings, pool, narrowing, group)}"
-
-
-def _advice(offerings: OfferingIndex, pool: NodePool, narrowing: Narrowing, group: PodGroup) -> str:
+    """Return a message that names the pod's constraint that leaves none of the pool's types, with advice."""
+    narrowing = narrow(pool_mask, pod_constraints(offerings, pool_mask, group))
     unmet = narrowing.unmet
     if unmet is None:
         return (
@@ -90,11 +81,31 @@ def _advice(offerings: OfferingIndex, pool: NodePool, narrowing: Narrowing, grou
     conflict = find_conflict(unmet, narrowing.applied)
     if unmet.resource_index is not None:
         if conflict is not None:
-            return advice_for_request_conflict(offerings, unmet.resource_index, conflict, group)
-        return advice_for_request(offerings, pool, narrowing.remaining, unmet.resource_index, group)
+            advice = advice_for_request_conflict(offerings, unmet.resource_index, conflict, group)
+        else:
+            advice = advice_for_request(offerings, pool, narrowing.remaining, unmet.resource_index, group)
+        return f"{_describe_unmet_request(offerings, narrowing, unmet)}; {advice}"
     if conflict is not None:
         return advice_for_label_conflict(conflict, unmet, group)
-    return advice_for_label(offerings, pool, unmet, group)
+    cause = f"the pod requires the node label {unmet.text.removesuffix('=')}, which the NodePool does not provide"
+    if unmet.mask:
+        cause += f" together with {_join_texts(narrowing.limiting)}"
+    return f"{cause}; {advice_for_label(offerings, pool, unmet, group)}"
+
+
+def _describe_unmet_request(offerings: OfferingIndex, narrowing: Narrowing, request: Constraint) -> str:
+    condition = f" with {_join_texts(narrowing.limiting)}" if narrowing.limiting else ""
+    type_count = offerings.count_types(narrowing.remaining)
+    if type_count == 1:
+        name = offerings.by_price[lowest_bit(narrowing.remaining)].type.name
+        shortage = f"{name}, the NodePool's only instance type{condition}, does not have enough"
+    else:
+        shortage = f"none of the NodePool's {type_count} instance types{condition} has enough"
+    return f"the pod needs {request.text}, but {shortage}"
+
+
+def _join_texts(constraints: list[Constraint]) -> str:
+    return " and ".join(constraint.text for constraint in constraints)
 
 
 def _why_devices_are_missing(offerings: OfferingIndex, pool: NodePool, pool_mask: OfferingMask, group: PodGroup) -> str:

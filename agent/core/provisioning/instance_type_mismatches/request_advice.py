@@ -24,9 +24,8 @@ from agent.model.quantity import format_amount, format_rounded
 from agent.model.resources import EPHEMERAL_STORAGE, INSTANCE_STORE, MEMORY, Resources
 
 _TOO_MANY_DEVICES_ADVICE: Final = (
-    "Kubernetes allows at most 32 devices per ResourceClaim, and with allocationMode All, the pod's ResourceClaim "
-    "would exceed that on the largest instance types; use one ResourceClaim for each DeviceClass, or allow other "
-    "types that have such devices"
+    "Kubernetes allows at most 32 devices per ResourceClaim, and allocationMode All exceeds that on types with many "
+    "devices; use one ResourceClaim for each DeviceClass, or allow other types that have such devices"
 )
 _BYTES_PER_GB_AFTER_FILE_SYSTEM: Final = 10**9 * (100 - FILE_SYSTEM_PERCENT) // 100
 _USABLE_BYTES_PER_GB: Final = _BYTES_PER_GB_AFTER_FILE_SYSTEM * 90 // 100
@@ -40,7 +39,7 @@ def advice_for_request(
 ) -> str:
     """Return advice for a pod that requests more of a resource than any of the ``remaining`` offerings has.
 
-    For example: "these types have at most 1: request less, or allow larger types".
+    For example: "a node would have at most 1 free for pods: request less, or allow larger types".
     """
     resource = offerings.resources[resource_index]
     requested = offerings.to_vector(group.requests)[resource_index]
@@ -54,15 +53,18 @@ def advice_for_request(
     if short_type is None and offerings.max_free_capacity(remaining, resource_index) == 0:
         return _advice_for_missing_resource(class_offerings, resource_index, pool_requirement)
 
-    limit_text = f"at most {_describe_max_free(offerings, remaining, resource_index, group)}"
+    limit_text = f"at most {_describe_max_free(offerings, remaining, resource_index, group)} free for pods"
     if short_type is not None:
         limit_text += f", since {describe_reserved_memory(short_type)}"
+    # A pod that is planned with its measured usage would not fit with a lower request either.
+    is_measured = resource == MEMORY and group.example.unrequested_memory_bytes
+    reduction = "reduce the pod's memory usage" if is_measured else "request less"
     if pool_requirement is not None:
-        return _advice_to_relax_pool(pool_requirement, limit_text)
+        return _advice_to_relax_pool(pool_requirement, limit_text, reduction)
     alternative = "allow larger types"
     if resource == EPHEMERAL_STORAGE:
         alternative = _advice_for_storage(offerings, pool, remaining, requested)
-    return f"these types have {limit_text}: request less, or {alternative}"
+    return f"a node would have {limit_text}: {reduction}, or {alternative}"
 
 
 def advice_for_request_conflict(
@@ -100,8 +102,8 @@ def _advice_for_missing_resource(
     # is about those, and comes before that for ``pool_requirement``, which says "request less".
     if resource == INSTANCE_STORE:
         return (
-            "the pod's volume needs local NVMe disks (instance store) that its CSI driver supports: allow types such "
-            "as m6id in the NodePool, and use an EC2NodeClass without instanceStorePolicy"
+            "its volume needs local NVMe disks that its CSI driver supports: allow types such as m6id in the NodePool, "
+            "and leave instanceStorePolicy unset in the EC2NodeClass, so that the disks stay free for volumes"
         )
     if kind is DeviceResource.TOO_MANY:
         return _TOO_MANY_DEVICES_ADVICE
@@ -125,11 +127,8 @@ def _advice_for_missing_resource(
     return "none of these types has this resource: remove the request from the pod, or allow types that have it"
 
 
-def _advice_to_relax_pool(pool_requirement: str, amount_text: str) -> str:
-    return (
-        f"types with the NodePool's {pool_requirement} have {amount_text}: request less, or relax the NodePool's "
-        "requirements"
-    )
+def _advice_to_relax_pool(pool_requirement: str, amount_text: str, reduction: str = "request less") -> str:
+    return f"a node would have {amount_text}: {reduction}, or relax the NodePool's requirement {pool_requirement}"
 
 
 def _type_short_due_to_reserve(
@@ -155,8 +154,8 @@ def _advice_for_storage(offerings: OfferingIndex, pool: NodePool, remaining: Off
     if largest_gb * _USABLE_BYTES_PER_GB < requested_bytes:
         return f"set a larger root disk in blockDeviceMappings of {class_text}"
     return (
-        f"set instanceStorePolicy: RAID0 in {class_text}, so that pods use the local disks of these types "
-        f"(up to {largest_gb} GB), which cost nothing extra"
+        f"set instanceStorePolicy: RAID0 in {class_text}, so that pods use the instance store "
+        f"(up to {largest_gb} GB, at no extra cost) instead of the root volume"
     )
 
 

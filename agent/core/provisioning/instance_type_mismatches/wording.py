@@ -1,6 +1,5 @@
 """Describes requests, label requirements and instance types, for messages on why no instance type fits."""
 
-from collections.abc import Iterable
 from enum import Enum, auto
 from typing import Final
 
@@ -16,6 +15,7 @@ from agent.model.quantity import format_amount, format_rounded
 from agent.model.reasons import pluralize
 from agent.model.resources import (
     ALLOCATION_RESOURCE_PREFIX,
+    CPU,
     DEVICE_RESOURCE_PREFIX,
     MEMORY,
     PODS,
@@ -39,10 +39,6 @@ class DeviceResource(Enum):
     """The extended resource by which a pod asks for the devices of a DeviceClass."""
 
 
-_PLURAL_VERBS: Final = {"has": "have", "is": "are"}
-_NEGATED_VERBS: Final = {"has": "does not have", "is": "is not"}
-
-
 def classify_device_resource(resource: str) -> DeviceResource | None:
     if resource.startswith(ALLOCATION_RESOURCE_PREFIX):  # ``TOO_MANY_DEVICES_PREFIX`` starts with it too
         return DeviceResource.TOO_MANY if resource.startswith(TOO_MANY_DEVICES_PREFIX) else DeviceResource.ALLOCATION
@@ -63,12 +59,15 @@ def describe_volume(group: PodGroup, key: str) -> str:
 def describe_request(resource: str, amount: int) -> str:
     kind = classify_device_resource(resource)
     if kind in {DeviceResource.ALLOCATION, DeviceResource.TOO_MANY}:
-        return "the devices that the pod claims"
+        return "the devices in its ResourceClaim"
     if kind is DeviceResource.DEVICE:
-        return f"{pluralize(amount, 'free device')} of {resource.removeprefix(DEVICE_RESOURCE_PREFIX)}"
+        return f"{pluralize(amount, 'device')} of {resource.removeprefix(DEVICE_RESOURCE_PREFIX)}"
     if resource == PODS:
-        return "capacity for a pod"
-    return f"{resource} ≥ {format_amount(resource, amount)} free for pods"
+        return "a pod slot (maxPods)"
+    amount_text = format_amount(resource, amount)
+    if resource == CPU:
+        return f"{amount_text} {'CPU' if amount_text == '1' else 'CPUs'}"
+    return f"{amount_text} of {resource}"
 
 
 def describe_requirement(key: str, values: ValueSet) -> str:
@@ -81,27 +80,6 @@ def describe_requirement(key: str, values: ValueSet) -> str:
 def describe_reserved_memory(instance_type: InstanceType) -> str:
     reserved = format_rounded(MEMORY, instance_type.overhead.memory_bytes)
     return f"a node reserves {reserved} for system processes (see kubelet.systemReserved of the EC2NodeClass)"
-
-
-def describe_narrowing(type_count: int, steps: Iterable[tuple[int, str]]) -> str:
-    """Return a text such as "of 3 instance types, 1 has team=a, and none of those has disk=ssd".
-
-    Each step is the number of types that are left, and what they have in common, such as "has team=a".
-    """
-    total = f"{type_count} instance type{'' if type_count == 1 else 's'}"
-    clauses: list[str] = []
-    previous_count = type_count
-    for count, predicate in steps:
-        verb, _, rest = predicate.partition(" ")
-        if not count and previous_count == 1 and clauses:
-            clauses.append(f"that one {_NEGATED_VERBS[verb]} {rest}")
-        else:
-            subject = f"{count or 'none'}{' of those' if clauses else ''}"
-            clauses.append(f"{subject} {_PLURAL_VERBS[verb] if count > 1 else verb} {rest}")
-        previous_count = count
-    if len(clauses) > 1:
-        clauses[-1] = f"and {clauses[-1]}"
-    return f"of {total}, {', '.join(clauses)}" if clauses else total
 
 
 def list_if_few(values: frozenset[str]) -> str | None:

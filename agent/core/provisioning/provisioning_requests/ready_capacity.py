@@ -27,7 +27,7 @@ from agent.core.state.cluster import ClusterState
 from agent.core.state.state_nodes import state_nodes_of
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
-from agent.model.reasons import Reason, SchedulingFailure, pluralize
+from agent.model.reasons import Reason, SchedulingFailure
 
 _MAX_CAPACITY_CHECKS: Final = 32
 """How many requests of the class check-capacity are tried in one decision. Each try is a scheduling run."""
@@ -161,9 +161,8 @@ def _no_capacity_reason(active: ActiveRequest, fitting_count: int, failures: Ite
         if failure.pod in placeholder_keys:
             _, reason = failure.reasons[0]
             return Reason(CAPACITY_NOT_FOUND, reason.message)
-    pods_text = pluralize(len(active.unbound_keys), "pod")
     message = (
-        f"the ready nodes have capacity for {fitting_count} of {pods_text}, and the provisioning class check-capacity "
-        "launches no nodes"
+        f"the ready nodes lack capacity (pods that fit: {fitting_count} of {len(active.unbound_keys)}), and the "
+        "provisioning class check-capacity only checks for capacity, without launching nodes"
     )
     return Reason(CAPACITY_NOT_FOUND, message)

@@ -47,7 +47,7 @@ def launch_replicas(
     """Plan up to ``count`` launches for a static pool, and count them in ``limits``."""
     template = build_node_template(pool, inputs.instance_types.get(pool.node_class, ()))
     offerings = OfferingIndex((template,), BASE_RESOURCES, build_daemonset_pods(inputs.daemonsets, inputs.bound))
-    replicas_text = f"NodePool {pool.name} keeps {pluralize(pool.replicas or 0, 'node')}"
+    replicas_text = f"NodePool {pool.name} is below its target of {pluralize(pool.replicas or 0, 'node')}"
 
     pool_offerings = offerings.usable_mask
     if not pool_offerings:
@@ -59,7 +59,7 @@ def launch_replicas(
 
     allowed_launches = admit_replicas(inputs, pool, limits, offerings, with_capacity, count)
     factory = LaunchFactory(inputs)
-    reason = Reason(_REPLICA_REASON_CODE, f"{replicas_text} and needs {count} more")
+    reason = Reason(_REPLICA_REASON_CODE, f"{replicas_text}; adding {len(allowed_launches)}")
     launches = tuple(
         msgspec.structs.replace(factory.build_launch(offerings, allowed_launch.mask, launch_id), reason=reason)
         for launch_id, allowed_launch in enumerate(allowed_launches, first_launch_id)

@@ -49,7 +49,7 @@ def _explain(
     elif errors_with_message:
         last_error = errors_with_message[-1]
         brief = f"NodePool {pool}: EC2 rejects its launches: {last_error.message}"
-        advice = f"the next attempt is after {last_error.until:%H:%M:%S} UTC"
+        advice = f"Joinery tries again after {last_error.until:%H:%M:%S} UTC"
     else:
         codes = _join_codes(errors) or "no capacity"  # there are errors, but their codes may be empty
         brief = f"NodePool {pool}: EC2 has no capacity for {lacking_types} ({codes})"

@@ -61,7 +61,7 @@ class PinnedPodExplainer:
         node_names = ", ".join(requirements[0].values)
         return (
             f"its volume (PersistentVolumeClaim {pvc_names}) was on node {node_names}, which no longer exists; to "
-            "discard its data and get a new volume, delete first the PVC and then the pod; to delete the PVC: "
+            "discard its data and get a new volume, delete the PVC and then the pod; to delete the PVC: "
             f"{delete_volume_claims(pod.meta.namespace, *pod.claims)}"
         )
 
@@ -163,6 +163,6 @@ def _fits_beside(group: PodGroup, node: Node, other_pods: Sequence[Pod]) -> bool
 def volume_advice(pod: Pod) -> str:
     """Return advice for a pod whose local volume will be lost with its node."""
     return (
-        "copy the volume's data first, or, if other replicas have the same data, discard the data once the node is "
-        f"removed, by deleting the PVC: {delete_volume_claims(pod.meta.namespace, *pod.claims)}"
+        "copy the volume's data first, unless other replicas have it; once the node is removed, delete the PVC and "
+        f"then the pod; to delete the PVC: {delete_volume_claims(pod.meta.namespace, *pod.claims)}"
     )

@@ -154,7 +154,7 @@ class _RemainingOfferings(msgspec.Struct, frozen=True):
 
 def _unknown_cause(pool: NodePool) -> Reason:
     message = (
-        f"NodePool {pool.name} has suitable instance types, but Joinery found no way to place these pods together "
-        "on new nodes"
+        f"NodePool {pool.name} has instance types that fit each pod, but Joinery found no set of new nodes for all of "
+        "them together; check the pods' affinity and topology spread rules"
     )
     return Reason("FailedScheduling", message)

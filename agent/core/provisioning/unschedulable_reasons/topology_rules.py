@@ -26,6 +26,7 @@ from agent.core.scheduling.topology.rules import NodeDomains, SpreadRule, Topolo
 from agent.core.scheduling.topology.spread_counts import DomainCounts
 from agent.core.scheduling.topology.tables import Topology
 from agent.model import names
+from agent.model.reasons import pluralize
 
 _MAX_LISTED_RULES: Final = 3
 _MAX_LISTED_DOMAINS: Final = 3
@@ -118,7 +119,7 @@ class _BrokenRules(msgspec.Struct, frozen=True):
                 selector_text = self.selectors.describe(term.selector)
                 rule_text = f"its podAffinity requires the same {key} as a pod with {selector_text}"
                 if empty_domains == domains:
-                    yield f"{rule_text}, but no such pod is where it could run"
+                    yield f"{rule_text}, but there is none in any location that this pod can use"
                 elif named_domains := empty_domains - {_NO_DOMAIN}:
                     yield f"{rule_text}, but no such pod is in {_join_domains(named_domains)}"
 
@@ -160,10 +161,14 @@ def _describe_exceeded_skew(rule: SpreadRule, domain: str) -> str | None:
     if new_count - global_minimum <= rule.max_skew:
         return None
 
-    prefix = f"topology spread on {rule.table.key} with maxSkew {rule.max_skew}: {domain} would have {new_count}"
     if len(pod_counts) < rule.min_domains:
         # With fewer domains than minDomains, Kubernetes takes the minimum to be 0.
-        return f"{prefix}, and there are {len(pod_counts)} domains of the {rule.min_domains} that minDomains requires"
+        return (
+            f"topology spread on {rule.table.key} has only {len(pod_counts)} of the {rule.min_domains} domains that "
+            f"minDomains requires, so each may hold at most {pluralize(rule.max_skew, 'matching pod')} (maxSkew); "
+            "lower minDomains, or let a NodePool launch nodes in more domains"
+        )
+    prefix = f"topology spread on {rule.table.key} with maxSkew {rule.max_skew}: {domain} would have {new_count}"
     emptiest_domains = sorted(name for name, pod_count in pod_counts.items() if pod_count == global_minimum)
     listed = ", ".join(emptiest_domains[:_MAX_LISTED_DOMAINS])
     return (
