@@ -47,4 +47,4 @@ def test_explanation_sample_has_the_printed_fields(target: str, key: str) -> Non
     files = [f"--filename={ROOT}/examples/{name}.yaml" for name in ("worker-scalable", "five-scan-workers")]
     printed = json.loads(CliRunner().invoke(root, ["explain", target, *files, "-o", "json"]).stdout)
     [sample] = [one for one in samples("explain") if key in one]
-    assert set(sample) == set(printed) - {"apiVersion", "kind", "workload"}
+    assert set(sample) == set(printed) - {"workload"}
