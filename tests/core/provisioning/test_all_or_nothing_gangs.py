@@ -12,12 +12,15 @@ from agent import wire
 from agent.core.decide import decide
 from agent.core.scheduling.pod_classification import gang_sizes
 from agent.daemon.pod_batching import BatchWindow
+from agent.model import names
 from agent.model.ec2 import CapacityError
 from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.inputs.in_process_state import InProcessState
 from agent.model.kubernetes import Node, Pod
+from agent.model.scheduling_constraints import HostPort
 from tests.build import NOW, amounts, meta, pod, pool, snapshot
 from tests.core.provisioning.all_or_nothing_gangs_helpers import carried_out, gang, limited, placed
+from tests.core.scheduling.neighbours import app, term
 
 
 @pytest.mark.parametrize(
@@ -142,3 +145,13 @@ def test_every_gang_is_placed_fully_or_not_at_all_and_each_pod_is_listed_once(se
     assert all(placed(plan)[name] in {0, size} for name, size in sizes.items())
     assert sorted(one.pod for one in (*plan.placements, *plan.scheduling_failures)) == sorted(one.key for one in pods)
     assert all(launch.pods for launch in plan.launches)
+
+
+@pytest.mark.parametrize(
+    "one_per_node", [{"anti_affinity": (term(names.HOSTNAME, app="a"),)}, {"host_ports": (HostPort(port=80),)}]
+)
+def test_gang_that_fits_on_one_node_is_not_rejected_with_one_that_needs_a_node_per_pod(
+    one_per_node: dict[str, Any],
+) -> None:
+    too_large = app(3, "a", cpu="600m", gang="a", **one_per_node)
+    assert placed(decide(limited(1, *too_large, *app(3, "b", cpu="600m", gang="b")))) == {"b": 3}

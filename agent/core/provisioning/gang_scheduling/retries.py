@@ -23,6 +23,7 @@ from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.gangs import Gang
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
 from agent.core.scheduling.preference_relaxation import node_constraints_key
+from agent.model.kubernetes import Pod
 
 MAX_RETRIES: Final = 8
 """How many gangs are retried alone in one decision. Each retry is a full scheduling run."""
@@ -34,7 +35,8 @@ _UNLIMITED_LAUNCH_RATE: Final = 1 << 30
 class _GangShape(NamedTuple):
     """What a gang needs. If one gang does not fit, the others of its shape are taken not to fit, and get no retry.
 
-    That is exact only as far as the shape covers what scheduling reads. It omits pod (anti-)affinity, spread and ports.
+    That is exact only as far as the shape covers what scheduling reads. It omits the pod selectors of affinity and
+    spread: they usually name the gang's own job, so no two gangs would be alike, and a queue would use up the retries.
     """
 
     name_if_partial: str
@@ -124,7 +126,17 @@ def _retry_budget(inputs: SchedulingInput, result: SchedulingResult) -> int:
 
 
 def _gang_shape(gang: Gang) -> _GangShape:
-    pod_shapes = tuple(
-        (pod.requests, pod.tolerations, pod.priority, node_constraints_key(pod)) for pod in gang.pods.values()
+    return _GangShape(gang.name if gang.claims else "", gang.needed, tuple(map(_pod_shape, gang.pods.values())))
+
+
+def _pod_shape(pod: Pod) -> object:
+    return (
+        pod.requests,
+        pod.tolerations,
+        pod.priority,
+        node_constraints_key(pod),
+        pod.host_ports,
+        tuple(term.topology_key for term in pod.affinity),
+        tuple(term.topology_key for term in pod.anti_affinity),
+        tuple(msgspec.structs.replace(spread, selector=None) for spread in pod.spread),
     )
-    return _GangShape(gang.name if gang.claims else "", gang.needed, pod_shapes)
