@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from agent.core.provisioning.scheduler import schedule
 from agent.core.state.state_nodes import StateNode
 from agent.model import names
 from agent.model.ec2 import Offering
@@ -654,3 +655,14 @@ def test_second_launch_uses_the_next_pool_if_a_limit_lets_only_one_meet_min_valu
     found = planned(*apart, pools=(two_types(limits={"cpu": 5000}), dear), instance_types=offered)
     assert refused(found) == []
     assert sorted(launch.draft.pool for launch in found.launches) == ["dear", "diverse"]
+
+
+def test_spread_that_honors_taints_without_tolerations_does_not_count_pods_on_new_tainted_nodes() -> None:
+    tainted = pool(
+        "tainted", requirements=(Requirement(names.ZONE, "In", (ZONE_A,)),), taints=(Taint("a", "NoSchedule"),)
+    )
+    pools = (tainted, pool(requirements=(Requirement(names.ZONE, "In", (ZONE_A, ZONE_C)),)))
+    on_tainted = {"node_selector": {names.NODEPOOL: "tainted"}, "tolerations": (Toleration(operator="Exists"),)}
+    others = app(2, "other", labels={"app": "web"}, priority=1, cpu="1", spread=(spread(max_skew=5),), **on_tainted)
+    asked = question(*others, *app(2, spread=(spread(honor_taints=True),), tolerations=()), pools=pools)
+    assert domains(asked, schedule(asked)) == {ZONE_A: 3, ZONE_C: 1}

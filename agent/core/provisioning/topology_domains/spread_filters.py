@@ -80,9 +80,7 @@ class FutureNodes(msgspec.Struct, frozen=True):
 
 def _may_have_untolerated_taint(offerings: OfferingIndex, candidates: DomainOfferings, node_filter: NodeFilter) -> bool:
     """Return whether any candidate is from a pool that the filter rejects."""
-    # None means that taints are ignored. Known defect: an empty tuple is treated alike, although kube-scheduler then
-    # rejects every tainted node. It is rare, because admission gives pods two default tolerations.
-    if not node_filter.tolerations:
+    if node_filter.tolerations is None:  # taints are ignored
         return False
     return bool(candidates.mask & ~mask_of_tolerated_pools(offerings, node_filter.tolerates))
 
