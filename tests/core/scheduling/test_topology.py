@@ -666,3 +666,10 @@ def test_spread_that_honors_taints_without_tolerations_does_not_count_pods_on_ne
     others = app(2, "other", labels={"app": "web"}, priority=1, cpu="1", spread=(spread(max_skew=5),), **on_tainted)
     asked = question(*others, *app(2, spread=(spread(honor_taints=True),), tolerations=()), pools=pools)
     assert domains(asked, schedule(asked)) == {ZONE_A: 3, ZONE_C: 1}
+
+
+def test_node_without_the_topology_label_is_not_in_the_domain_of_the_empty_value() -> None:
+    empty = fixed("empty", meta=meta("empty", labels={names.HOSTNAME: "empty", RACK: ""}))
+    pods = app(1, anti_affinity=(term(RACK, app="db"),))
+    found = planned(*pods, nodes=(empty, fixed("unlabeled")), bound=(running("empty", "db"),))
+    assert [placement.node for placement in found.placements] == ["unlabeled"]

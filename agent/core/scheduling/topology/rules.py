@@ -206,12 +206,8 @@ class TopologyRules(msgspec.Struct, frozen=True):
 
 
 def _pods_in(table: PodCounts | SpreadCounts, domain: str | None) -> int:
-    """Return the pod count of a node's domain, which is None if the node lacks the label.
-
-    Such a node is in no domain, so its own pods are never counted. It is looked up as "", which gives 0 unless other
-    nodes have the label with an empty value.
-    """
-    return table.counts.get(domain or "", 0)
+    """Return the pod count of a node's domain. A node that lacks the label is in no domain, not even in that of ""."""
+    return 0 if domain is None else table.counts.get(domain, 0)
 
 
 def _avoided_tables(
