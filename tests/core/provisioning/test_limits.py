@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
+from agent.core.provisioning.instance_types import with_dedicated_tenancy
 from agent.model import names
 from agent.model.ec2 import offering_key
 from agent.model.inputs.decision_settings import DecisionSettings
@@ -165,3 +166,14 @@ def test_no_pod_is_unschedulable_while_a_node_for_it_fits_the_price_cap_and_limi
         for one in (one for one in pools if waiting.node_selector.get(names.NODEPOOL, one.name) == one.name):
             for kind in (kind for kind in SIZES if kind.name in one.requirements[0].values):
                 assert not (waiting.requests.fits_in(kind.allocatable) and is_allowed([*bought, (one.name, kind.name)]))
+
+
+def test_default_tenancy_launch_lists_no_dedicated_offerings_if_its_cheapest_type_has_none() -> None:
+    both = pool(requirements=(Requirement(names.TENANCY, "In", ("dedicated", "default")),))
+    default = Requirement(names.TENANCY, "In", ("default",))
+    cheap, other = (replace(kind, requirements=(*kind.requirements, default)) for kind in SIZES[:2])
+    types = {ClassName("default"): (cheap, replace(other, dedicated_price_nano_usd=500_000_000))}
+    asked = snapshot(pods=(pod(),), pools=(both,), instance_types=types)
+    (launch,) = decide(replace(asked, instance_types=with_dedicated_tenancy(types, (both,)))).launches
+    (without_dedicated,) = decide(asked).launches
+    assert launch.candidates == without_dedicated.candidates

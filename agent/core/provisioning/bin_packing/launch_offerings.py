@@ -11,8 +11,7 @@ from agent.core.provisioning.bin_packing.pool_offerings import (
     offering_label,
 )
 from agent.core.scheduling.offerings import MAX_INSTANCE_TYPES
-from agent.core.scheduling.requirements import ABSENT, Requirements, ValueSet, exactly
-from agent.model import names
+from agent.core.scheduling.requirements import ABSENT, Requirements, ValueSet
 from agent.model.ec2 import DEDICATED, InstanceType
 
 
@@ -24,9 +23,8 @@ def narrow_to_one_launch(offerings: OfferingIndex, mask: OfferingMask) -> Offeri
     # One request has one launch template, and so one node template and one tenancy.
     cheapest = offerings.by_price[lowest_bit(mask)]
     mask &= offerings.mask_of_template(cheapest.template_index)
-    if cheapest.offering.requirements:  # a type with a choice of tenancy has it in the requirements of each offering
-        dedicated = offerings.mask_matching(Requirements({names.TENANCY: exactly(DEDICATED)}))
-        mask &= dedicated if cheapest.offering.tenancy == DEDICATED else ~dedicated
+    dedicated = offerings.once(_find_dedicated, lambda: _find_dedicated(offerings))
+    mask &= dedicated if cheapest.offering.tenancy == DEDICATED else ~dedicated
     if not offerings.capacity_varies_by_location:
         return mask
 
@@ -38,6 +36,10 @@ def narrow_to_one_launch(offerings: OfferingIndex, mask: OfferingMask) -> Offeri
         return fitting_everywhere
     location = Requirements({key: offering_label(cheapest.offering, key) or ABSENT for key in LOCATION_LABELS})
     return mask & offerings.mask_matching(location)
+
+
+def _find_dedicated(offerings: OfferingIndex) -> OfferingMask:
+    return union(1 << bit for bit, entry in enumerate(offerings.by_price) if entry.offering.tenancy == DEDICATED)
 
 
 def narrow_to_types_fitting_everywhere(offerings: OfferingIndex, mask: OfferingMask) -> OfferingMask:

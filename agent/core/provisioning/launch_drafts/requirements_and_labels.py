@@ -45,7 +45,7 @@ def narrow_to_offerings(requirements: Requirements, offerings: OfferingIndex, ma
         for key in names.RESERVATION_LABELS:
             if members := offerings.label_values(mask, key):
                 listed_values[key] = members
-    if any(requirement.key == names.TENANCY for requirement in planned.requirements):
+    if names.TENANCY in values_by_key or any(requirement.key == names.TENANCY for requirement in planned.requirements):
         # A launch has one launch template, and so one tenancy.
         listed_values[names.TENANCY] = frozenset({planned.tenancy})
 
