@@ -14,6 +14,7 @@ from agent.model.actions import ContinueLaunch, WriteBakedCondition, WriteBakeRe
 from agent.model.baking.inventory import BakedImage, BakingState, NodeClassBakingState
 from agent.model.baking.records import BASE_IMAGE, BakeRecord, NodeStartTime
 from agent.model.ec2 import Image, InstanceType
+from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import Requirement
 from agent.report.plans.image_baking import builder_launches
@@ -153,3 +154,17 @@ def test_builders_leave_sixteen_vcpus_of_the_quota_to_pods(quota, other_builder,
     plan = decide(replace(world, baking=replace(world.baking, quotas={"Standard/on-demand": quota})))
 
     assert bool(builder_launches(plan)) == is_baked
+
+
+def test_condition_names_the_unknown_price_that_prevents_a_builder() -> None:
+    labels = {names.INSTANCE_TYPE: "old.8", names.ZONE: "ap-northeast-2c", names.CAPACITY_TYPE: "on-demand"}
+    unpriced = replace(claim(), meta=meta("old", labels=labels), provider_id=machine().provider_id, requirements=())
+    capped = DecisionSettings(max_price_nano_usd=10**10)
+
+    plan = decide(
+        asked(small("t3.small", "nitro", 0.03), settings=capped, claims=(unpriced,), instances=(machine(claim="old"),))
+    )
+
+    [written] = (action for action in plan.actions if isinstance(action, WriteBakedCondition))
+    assert not builder_launches(plan)
+    assert "old.8 (NodeClaim old) is not known" in written.reason.message

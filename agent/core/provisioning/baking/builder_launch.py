@@ -53,7 +53,9 @@ def decide_builder(
 
     # The offerings are within maxNodes and maxPricePerHour. That leaves launchesPerMinute, or a node of unknown price.
     if (limit_reason := cycle.limit_tracker.why_cluster_limits_forbid()) is not None:
-        return Delay(until=cycle.limit_tracker.end_of_wait(limit_reason))
+        if (until := cycle.limit_tracker.end_of_wait(limit_reason)) is not None:
+            return Delay(until=until)
+        return Blocker(HELD_BACK, f"no image is baked for now: {limit_reason.message}")
     if not are_records_saved:
         return Delay()  # this cycle already writes the annotation, which the launch would write too
     # This allows one launch per cycle, so the builder need not be added to ``limit_tracker``.
