@@ -48,7 +48,11 @@ def find_fixed_leaks(snapshot: Snapshot, workloads: Mapping[WorkloadKey, list[Po
         if not has_stable_pod:
             continue
 
-        # If no pod is measured, this is 0, and the checks below alone decide.
+        if snapshot.used_memory and not any(pod.key in snapshot.used_memory for pod in pods):
+            continue  # wait for the first measurement
+
+        # In a cluster without metrics this is 0, and the deploy alone decides. Peaks never expire there, so the leak
+        # would otherwise size its workload forever.
         threshold_bytes = _LEAK_FACTOR * max(snapshot.used_memory.get(pod.key, 0) for pod in pods)
         leak_victims = [victim for victim in victims if victim.used_bytes > threshold_bytes]
         if not outgrows_nodes(leak_victims):

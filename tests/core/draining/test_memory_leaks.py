@@ -107,3 +107,14 @@ def test_deploy_that_follows_the_advice_clears_the_leak_permanently(successor, u
     mended = leaking(name="web-v2-0", successor=successor, used_memory=using(web_v2_0=used_mib), **known)
     assert not told(mended)
     assert not find_leaks(world(configmap=StateConfigMap(stored=decide(mended).stored)))
+
+
+@pytest.mark.parametrize(
+    ("used_memory", "is_kept"),
+    [(using(api_v1_0=100), True), (using(web_v2_0=300), False), ({}, False)],
+    ids=["unmeasured", "measured", "no metrics API"],
+)
+def test_peak_of_a_leak_is_kept_until_the_new_revision_is_measured_if_there_are_metrics(used_memory, is_kept):
+    known = decide(leaking()).in_process_state
+    deployed = decide(leaking(name="web-v2-0", used_memory=used_memory, in_process_state=known))
+    assert any(peak.used_mib == 7000 for peak in deployed.in_process_state.peak_memory.get(WEB, ())) == is_kept
