@@ -64,12 +64,10 @@ def _peak_of_workload(
     # Static pods are not replicas. Nor is a pod that Joinery has released from its ReplicaSet in order to replace it.
     running = [pod for pod in pods if pod.node_name and not (pod.is_mirror or pod.released_from)]
     # An unmeasured pod that is sampled reads as zero, and so keeps a minority of large replicas from being the median.
-    if victims:
-        sampled = running  # even those on nodes without metrics: they have survived
-        replica_count = _count_replicas_with_victims(running, victims)
-    else:
-        sampled = [pod for pod in running if not _lacks_metrics(snapshot, pod)]
-        replica_count = len(sampled)
+    sampled = [pod for pod in running if not _lacks_metrics(snapshot, pod)]
+    if victims and not any(pod.key in snapshot.used_memory for pod in running):
+        sampled = running  # all that is known is that they have survived, so one victim must not size them all
+    replica_count = _count_replicas_with_victims(sampled, victims) if victims else len(sampled)
     if not replica_count:
         return None
 

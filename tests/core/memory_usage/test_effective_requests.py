@@ -346,3 +346,10 @@ def test_other_pod_is_blamed_if_the_oom_killed_pod_was_within_its_request():
 def test_message_says_so_if_the_memory_use_was_never_measured():
     (message,) = troubles(world(own(1, killed())))
     assert "memory request of StatefulSet default/db; Joinery has no measurement" in message
+
+
+def test_unmeasured_replicas_do_not_hide_the_measured_one_after_an_eviction():
+    measured, unmeasured = own(1, replica("web-v1-0")), own(2, *(replica(f"web-v1-{n}") for n in (1, 2, 4)))
+    victim = replica("web-v1-3", node=measured.node.name, eviction=EVICTED.format(900 << 10, 0), ready_since=NOW)
+    plan = decide(world(measured, unmeasured, evicted_pods=(victim,), used_memory=using(web_v1_0=900)))
+    assert [peak.used_mib for peak in plan.in_process_state.peak_memory.get("Deployment default/web", ())] == [900]
