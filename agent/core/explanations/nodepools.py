@@ -10,6 +10,7 @@ import msgspec
 
 from agent.core.disruption_blockers.budget_tracker import BudgetTracker
 from agent.core.explanations.launch_options import PoolLaunchOption, launch_options
+from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.provisioning.limits import LimitTracker
 from agent.core.provisioning.scheduler_input import build_scheduling_input
 from agent.core.state.cluster import ClusterState
@@ -88,9 +89,9 @@ class NodePoolExplanation(msgspec.Struct, frozen=True):
 def explain_pool(snapshot: Snapshot, plan: Plan, name: str) -> NodePoolExplanation | None:
     """Explain what the NodePool may launch and disrupt now. Return None if there is no such pool.
 
-    ``plan`` must have been made from ``snapshot``. Unlike for a pod's explanation, requests are not raised to the
-    measured usage: the smallest pod has none, and limits and budgets do not depend on pods' requests.
+    ``plan`` must have been made from ``snapshot``.
     """
+    snapshot = with_used_memory(snapshot)  # a new node needs room for what the DaemonSets really use
     pool = next((pool for pool in snapshot.pools if pool.name == name), None)
     if pool is None:
         return None

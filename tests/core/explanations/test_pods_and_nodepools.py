@@ -7,10 +7,12 @@ from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED
 from agent.core.explanations.nodepools import NodePoolExplanation, explain_pool
 from agent.core.explanations.pods import PodExplanation, explain_pod
 from agent.model import names
+from agent.model.inputs.memory_usage import MemoryPeak
 from agent.model.inputs.snapshot import Snapshot
-from agent.model.kubernetes import DisruptionBudget, Node, Pod, Taint
+from agent.model.inputs.stored_state import StateConfigMap
+from agent.model.kubernetes import DaemonSet, DisruptionBudget, Node, Pod, Taint
 from agent.model.names import PodKey
-from tests.build import GIB, ZONE_A, claim, conditions, machine, meta, node, pod, pool, snapshot
+from tests.build import GIB, NOW, ZONE_A, claim, conditions, machine, meta, node, pod, pool, snapshot
 
 INSTANCE = machine(1)
 READY = claim(instance=INSTANCE, conditions=conditions("Launched", "Registered", "Initialized"))
@@ -138,3 +140,14 @@ def test_pool_explanation_shows_budgets_with_their_windows_and_allowed_disruptio
         ("Unhealthy", UNLIMITED),
     ]
     assert [b.node for b in found.blocked] == [INSTANCE.id]
+
+
+def test_launch_of_a_pool_has_room_for_the_memory_that_daemonsets_use() -> None:
+    logs = DaemonSet(meta("logs", namespace="default"), pod("logs", memory="64Mi"))
+    peaks = StateConfigMap(peak_memory={"DaemonSet default/logs": (MemoryPeak(NOW.date(), 4000, 5000),)})
+    running = pod("logs-1", memory="64Mi", node="fixed", owner_kind="DaemonSet", owner_uid=logs.meta.uid)
+    world = snapshot(daemonsets=(logs,), configmap=peaks, pods=(running,), nodes=(fixed(unschedulable=True),))
+    [planned] = decide(msgspec.structs.replace(world, pods=(running, pod(memory="1Mi")))).launches
+    explained = of_pool(world).launch_option.launch
+    assert explained is not None
+    assert explained.instance_type == planned.instance_type == "t3.large"
