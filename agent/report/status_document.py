@@ -172,7 +172,8 @@ class FleetPool(_Part, frozen=True):
     replicas: int | None = None
     """How many nodes a static pool keeps; None for other pools."""
     ready: int = 0
-    """The number of nodes that are neither being launched nor being removed, even if they are NotReady."""
+    """The number of nodes that are neither being launched nor being removed, even if they are NotReady. Orphaned
+    instances are not counted."""
     coming: int = 0
     """The number of nodes that are being launched."""
     going: int = 0
@@ -195,7 +196,7 @@ class FleetPool(_Part, frozen=True):
 
     @property
     def nodes(self) -> int:
-        """How many nodes it has, in any phase."""
+        """How many nodes it has, in any phase but Orphaned."""
         return self.ready + self.coming + self.going
 
 

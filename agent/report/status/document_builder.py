@@ -607,12 +607,13 @@ def _pool_rows(cluster: ClusterState, rows: Iterable[doc.FleetNode]) -> Iterator
         pool_rows = rows_by_pool[pool.name]
         removing_count = sum(row.phase in doc.REMOVAL_PHASES for row in pool_rows)
         launching_count = sum(row.phase in doc.LAUNCH_PHASES for row in pool_rows)
+        orphan_count = sum(row.phase == "Orphaned" for row in pool_rows)
         nodes_against_limit = len(pool_rows) - removing_count + test_node_counts[pool.name]
         yield doc.FleetPool(
             name=pool.name,
             weight=pool.weight,
             replicas=pool.replicas,
-            ready=len(pool_rows) - removing_count - launching_count,  # also NotReady and Cordoned
+            ready=len(pool_rows) - removing_count - launching_count - orphan_count,  # also NotReady and Cordoned
             coming=launching_count,
             going=removing_count,
             price_per_hour=_total_cost(pool_rows),

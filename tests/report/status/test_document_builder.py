@@ -187,6 +187,7 @@ def test_instance_without_nodeclaim_is_listed_as_orphaned_with_its_cost() -> Non
     [orphan] = fleet.nodes
     assert (orphan.phase, orphan.price_per_hour) == ("Orphaned", 0.104)
     assert "to keep it: `joinery adopt`" in orphan.reason
+    assert [(row.name, row.ready) for row in fleet.pools] == [(orphan.node_pool, 0)]
     assert fleet.money.per_hour == pytest.approx(0.104)
 
 
