@@ -25,11 +25,11 @@ CASES: dict[str, dict[str, Any]] = {
         "pod": {"writes_to_network_volume": True},
         "cluster": {"workloads": {"web": Workload(meta("web"), "Deployment", recreates=True)}},
     },
-    "a Service's only ready pod, unless Joinery can start its replacement first": {"cluster": {"services": (WEB,)}},
+    "a Service's only ready pod": {"cluster": {"services": (WEB,)}},
     "a pod whose PodDisruptionBudget allows no eviction": {"cluster": {"pdbs": (guard(),)}},
     "a Job or CI runner that must finish": {"pod": {"restart_policy": "Never"}},
     "a pod annotated `karpenter.sh/do-not-disrupt`": {"pod_annotations": KEEP},
-    "its own annotation `karpenter.sh/do-not-disrupt`": {"node_annotations": KEEP},
+    "the annotation `karpenter.sh/do-not-disrupt` on the Node": {"node_annotations": KEEP},
     "a long-running pod without a controller": {"pod": {"owner_kind": "", "owner_uid": ""}},
     'a NodePool whose disruption budget is always `"0"`': {"pool": {"budgets": (DisruptionBudget(nodes="0"),)}},
 }
