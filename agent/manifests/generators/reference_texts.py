@@ -50,8 +50,12 @@ spec:
 Each `…SelectorTerms` field is a list of *terms*. It selects the AWS resources that match all fields of at least one
 term. Use `id` alone in its term. In a term's `tags`, the value `*` matches any value.
 
-**Editing most fields replaces existing nodes.** Preview an edit with `joinery plan --with FILE`. Fields marked
-"Joinery only" do not exist in Karpenter.""",
+**Editing `spec` replaces existing nodes,** with these exceptions:
+
+* `amiRefresh`, `amiDriftAction`, `bake` and `ipPrefixCount` replace none.
+* `…SelectorTerms` replace only nodes that no longer match the selection.
+
+Preview an edit with `joinery plan --with FILE`. Fields marked "Joinery only" do not exist in Karpenter.""",
     "NodeClaim": """\
 Joinery creates it from a [NodePool's](nodepool.md) template, and its `spec` cannot be edited. Run
 `kubectl get nodeclaims` to follow launches. **Deleting a NodeClaim drains its node and terminates the instance.**""",
@@ -124,39 +128,56 @@ See also [Labels](labels.md) and [EC2NodeClass](ec2nodeclass.md).""",
         "template.spec.expireAfter": """\
 ### Expiration and drain deadline
 
-`expireAfter` limits a node's age, and `terminationGracePeriod` how long pods can block its removal. After that period,
-**Joinery deletes pods despite PodDisruptionBudgets and `karpenter.sh/do-not-disrupt`,** unless the node has
-[local data](../workloads/data.md). Editing either field replaces existing nodes, which keep their old values until
-they are replaced.""",
-        "disruption": """\
-### Node removal
+`expireAfter` limits a node's age. `terminationGracePeriod` limits how long pods can block its removal. After that
+period, **Joinery deletes pods despite PodDisruptionBudgets and `karpenter.sh/do-not-disrupt`,** unless the node has
+[local data](../workloads/data.md).
 
-| Reason | Limited by | `terminationGracePeriod` starts |
-|---|---|---|
-| `Empty`, `Underutilized` (consolidation) | Budgets | With the drain |
-| `Drifted` | Budgets | When the node drifts |
-| Expiration | Only a scheduled `"0"` budget for `Drifted` | When the node expires |
-| `Unhealthy` (broken nodes) | Only budgets that list it. Stops if over 20% of nodes are unhealthy. | With the drain |
+Editing either field makes existing nodes drift. Until a node is replaced, its old values apply.""",
+        "disruption": "### Node removal",
+        "limits": """\
+Budgets do not limit every removal:
 
-The more pods a consolidation evicts, the more it must save. For each 10% of the NodePool's pods,
-`WhenEmptyOrUnderutilized` must save about 1.5% of the NodePool's cost, and `Balanced` 5%.""",
-        "limits": "### Size and priority",
+* Expiration ignores budgets, except one with `nodes: "0"`, a `schedule` and the reason `Drifted`.
+* Replacing broken nodes is limited only by budgets that list `Unhealthy`. Joinery also stops replacing them while more
+  than 20% of the NodePool's nodes, rounded up, are unhealthy.
+
+The more pods a consolidation evicts, the more it must save. Suppose that a NodePool has 100 pods and costs $10 per
+hour. With `WhenEmptyOrUnderutilized`, Joinery evicts 10 pods only to save about $0.15 per hour or more. With
+`Balanced`, it must save $0.50.
+
+### Size and priority""",
     },
     "EC2NodeClass": {
         "amiFamily": "### Image",
-        "subnetSelectorTerms": "### Subnets and security groups",
+        "subnetSelectorTerms": """\
+Baking requires the [setting](settings.md) `bakeImages: true`, which the installer writes. Flatcar, Bottlerocket and
+`Custom` are never baked. For other families, `bake` defaults to `true` if all of these hold:
+
+* You use the default AMI or an `alias`.
+* Your `userData` does not call `kubeadm join`.
+* A NodePool that uses this EC2NodeClass allows an instance type that costs at most $1 per hour.
+
+### Subnets and security groups""",
         "capacityReservationSelectorTerms": "### Capacity reservations and placement groups",
         "role": "### IAM role, userData and tags",
         "kubelet": """\
 ### Kubelet
 
-Kubelet flags and drop-in files on the node [override](../nodes/kubelet.md#which-setting-wins) `spec.kubelet`.
+`spec.kubelet` accepts any KubeletConfiguration field. This example allows 15 pods per vCPU, up to 110:
 
-`maxPods`, and the values in `kubeReserved` and `systemReserved`, can be CEL expressions. For example,
-`maxPods: "min(110, vcpus * 15)"` allows 30 pods on two vCPUs. The variables are `instance_type`, `vcpus`, `memory_mib`,
-`default_enis`, `ips_per_eni` and `max_pods`. A result counts as millicores for `cpu`, MiB for `memory` and GiB for
-`ephemeral-storage`. If an expression fails for an instance type, Joinery does not launch that type.
-Each launch chooses among types with the same result.""",
+```yaml
+# In the EC2NodeClass
+spec:
+  kubelet:
+    maxPods: "min(110, vcpus * 15)"
+```
+
+`maxPods`, and the values in `kubeReserved` and `systemReserved`, can be such CEL expressions. A result counts as
+millicores for `cpu`, MiB for `memory` and GiB for `ephemeral-storage`. If an expression fails for an instance type,
+Joinery does not launch that type. The variables are `instance_type`, `vcpus`, `memory_mib`, `default_enis` (the type's
+maximum network interfaces), `ips_per_eni` and `max_pods` (the node's pod limit, by default 110).
+
+Kubelet flags and drop-in files on the node [override](../nodes/kubelet.md#which-setting-wins) `spec.kubelet`.""",
         "blockDeviceMappings": "### Disks",
         "networkInterfaces": "### Networking and other instance options",
     },
@@ -164,6 +185,21 @@ Each launch chooses among types with the same result.""",
 """By kind and field of the spec: the Markdown that starts a new table at that field."""
 
 SPEC_NOTES: Final = {
+    "NodeOverlay": """\
+### Add a resource
+
+With `capacity: {example.com/fpga: 2}`, Joinery expects two such devices on each selected node, and launches nodes for
+pods that request them. The overlay does not create the resource: your device plugin must advertise it.
+
+An overlay with `capacity` must select all NodePools that share an EC2NodeClass. If NodePools A and B share one and the
+overlay selects only A, Joinery ignores the whole overlay. Give A its own EC2NodeClass.
+
+### Overlapping overlays
+
+If two overlays set the same price or resource of an instance type:
+
+* With different weights, the losing overlay's other values still apply.
+* With equal weights, the name that comes last alphabetically wins. Joinery ignores the whole other overlay.""",
     "ProvisioningRequest": """\
 ### Classes
 
@@ -191,11 +227,13 @@ CONDITIONS: Final = {
 | `NodeClassReady` | The EC2NodeClass is ready. |
 | `Ready` | Both conditions above are true. |
 | `NodeRegistrationHealthy` | New nodes join. It becomes false if two of the last four did not. |""",
-    "EC2NodeClass": """\
-The condition `Ready` is true when Joinery can launch instances. Otherwise, read the message of the condition that is
-false: `ValidationSucceeded`, `AMIsReady`, `SubnetsReady`, `SecurityGroupsReady`, `InstanceProfileReady`,
-`CapacityReservationsReady` or `PlacementGroupReady`. `Baked` says whether new nodes use a baked image, and
-`ClusterUsesECR` whether Joinery has seen a pod with an ECR image.""",
+    "EC2NodeClass": f"""{_CONDITION_HEADER}\
+| `Ready` | Joinery can launch instances. Otherwise, check the next two rows. |
+| `ValidationSucceeded` | The manifest is valid. |
+| `AMIsReady`, `SubnetsReady`, `SecurityGroupsReady`, `InstanceProfileReady`, `CapacityReservationsReady`, \
+`PlacementGroupReady` | Joinery has resolved those AWS resources. |
+| `Baked` | New nodes use a baked image. |
+| `ClusterUsesECR` | Joinery has seen a pod with an ECR image. |""",
     "NodeClaim": f"""{_CONDITION_HEADER}\
 | `Launched` | EC2 has created the instance. |
 | `Registered` | The instance has joined as a Node. |

@@ -54,14 +54,15 @@ class Budget(SpecModel):
 
     nodes: Annotated[str, Matching(_BUDGET_NODES_PATTERN, "a number of nodes or a percentage of 0%..100%")] = "10%"
     """How many nodes may be disrupted at once: a count such as `"5"`, or a percentage of the NodePool, rounded up.
-    `"0"` blocks disruption."""
+    `"0"` blocks consolidation and drift. To block expiration, it also needs a `schedule`."""
     schedule: Schedule | None = None
     """When the budget becomes active, as a cron expression such as `0 8 * * mon-fri`. Times are in UTC, or in the zone
     of the NodePool's annotation `joinery.sh/time-zone`. Default: always active."""
     duration: BudgetDuration | None = None
     """How long the budget then stays active, such as `10h`. Set it together with `schedule`."""
     reasons: Annotated[tuple[BudgetReason, ...], Field(max_length=50)] | None = None
-    """Which removals the budget limits. Default: all except `Unhealthy`. An empty list matches none."""
+    """Which removals the budget limits. `Empty` and `Underutilized` are consolidation. Default: all except `Unhealthy`.
+    An empty list matches none."""
 
     RULES = (
         CrossFieldRule(
@@ -119,7 +120,8 @@ class TemplateSpec(SpecModel):
     expire_after: DurationOrNever = "720h"
     """Age at which Joinery replaces a node, or `Never`."""
     termination_grace_period: Duration | None = None
-    """How long pods may block a node's removal before Joinery deletes them, such as `48h`. Default: no limit."""
+    """How long pods may block a node's removal, such as `48h`. It counts from when the node drifts or expires, so it
+    can run out before the drain starts. For other removals, it starts with the drain. Default: no limit."""
 
     RULES = (DISTINCT_TAINTS_RULE,)
 
