@@ -7,7 +7,7 @@ all ReplicaSets of a Deployment form one workload. Evicting a controller's pods 
 
 A move's ``ready_to_restore`` is how many Ready pods its controller must have again. The move is *in progress* from when
 that number is recorded, until it has ended and those pods are Ready. The number is 0 afterward. Without a record, it is
-all the pods that the controller wants.
+all the pods that the controller wants, or its active pods if that count is unknown or it is over its quota.
 
 After the only pod of a StatefulSet is evicted, the properties of ``WorkloadReplicas`` are true in these stages::
 
