@@ -485,6 +485,18 @@ def test_daemon_that_restarts_late_in_a_drain_still_evicts_one_replica_at_a_time
     assert evicted(world(web("a"), web("b"), replicas=2, seconds=1800)) == ["a"]
 
 
+def test_uncreated_pod_of_a_deployment_is_awaited_even_beside_a_pod_that_stays_pending():
+    stranded = replace(web("p", ready=None), node_name=None, phase="Pending", node_selector={"disk": "none"})
+
+    def state(seconds):
+        pods = web("a"), web("b"), replace(stranded, unschedulable=True)
+        return world(*pods, replicas=4, seconds=seconds, old=going(OLD, reason=""))
+
+    timeout = DecisionSettings().hand_over_seconds
+    assert (evicted(state(timeout - 1)), decide(state(timeout - 1)).next_at) == ([], at(timeout))
+    assert evicted(state(timeout)) == ["a"]
+
+
 def test_a_rollout_is_waited_for_until_it_is_stuck():
     sets = workloads(1)
     sets["next"] = replace(sets["uid-web-abc"], meta=meta("web-def", namespace="default"))

@@ -98,7 +98,15 @@ def count_replicas(
     counts = Counter(status.state for status in statuses)
 
     stalls_at = last_change(replicas, context.first_drain_began_at) + wait_timeout(cluster)
-    possible_count = _possible_after_drain(replicas, counts)
+    change_times = [status.changes_at for status in statuses]
+    possible_count = replicas.expected_count - counts[_State.LEFT_PENDING]
+    if replicas.missing_count and _has_lasting_pending_pod(counts):
+        # A StatefulSet creates no pod after a pending one, and an operator may do the same. A ReplicaSet does create
+        # them, so its missing pods are given up only once it has stalled.
+        if queue[0].pod.owner_kind == "ReplicaSet" and now < stalls_at:
+            change_times.append(stalls_at)
+        else:
+            possible_count -= replicas.missing_count
     # Beside a pod that stays Pending, a missing replacement is no sign that the new nodes are at fault.
     awaits_replacement = replicas.lacks_replacement and not _has_lasting_pending_pod(counts)
     return ReplicaCount(
@@ -107,15 +115,8 @@ def count_replicas(
         is_single=possible_count <= 1,
         is_halted=awaits_replacement and stalls_at <= now,
         stalls_at=stalls_at,
-        changes_at=earliest_after(now, *(status.changes_at for status in statuses)),
+        changes_at=earliest_after(now, *change_times),
     )
-
-
-def _possible_after_drain(replicas: WorkloadReplicas, counts: Counter[_State]) -> int:
-    """Return how many replicas the workload wants, less those that will not run even when the node is gone."""
-    # A StatefulSet creates no pod after a pending one. The missing pods of other kinds are given up in the same way.
-    never_created = replicas.missing_count if _has_lasting_pending_pod(counts) else 0
-    return replicas.expected_count - never_created - counts[_State.LEFT_PENDING]
 
 
 def _has_lasting_pending_pod(counts: Counter[_State]) -> bool:
