@@ -815,6 +815,14 @@ def test_node_is_not_deregistered_until_load_balancers_have_found_its_replacemen
     assert kinds_of(balanced(claims=claims, seconds=180)) == [a.CordonNode]
 
 
+def test_node_waits_a_limited_time_for_the_only_other_worker_to_be_initialized():
+    starting = replace(running(NEW), conditions=conditions("Launched", "Registered", at=NOW))
+    fields = {"claims": (going(OLD), starting), "nodes": (serving(OLD), node(NEW, taints=(), ready_since=NOW))}
+    timeout = DecisionSettings().hand_over_seconds
+    assert done(balanced(seconds=timeout - 1, **fields)) == []
+    assert kinds_of(balanced(seconds=timeout, **fields)) == [a.CordonNode]
+
+
 def test_no_wait_for_load_balancers_without_node_ports_a_ready_node_or_the_setting():
     cases = [
         {"services": (SERVICE,)},

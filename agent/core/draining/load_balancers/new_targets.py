@@ -7,7 +7,7 @@ Otherwise a timer stands in: a node is *expected* to get requests one ``reaction
 from collections.abc import Iterator
 from datetime import datetime
 
-from agent.core.draining.drain_state import Drain
+from agent.core.draining.drain_state import Drain, wait_timeout
 from agent.core.draining.load_balancers.targets import (
     draining_nodes,
     joined_groups,
@@ -42,7 +42,8 @@ def takeover_expected_at(cluster: ClusterState, drain: Drain) -> datetime | None
 
 
 def first_target_expected_at(cluster: ClusterState) -> datetime | None:
-    """Return when load balancers should first use some worker, or None if all are draining, excluded or NotReady."""
+    """Return when load balancers should first use some worker, or None if no worker is in service or about to be."""
+    now = cluster.snapshot.now
     out_of_service = cluster.once(nodes_out_of_service)
     expected_times: list[datetime] = []
     for state_node in state_nodes_of(cluster):
@@ -50,9 +51,14 @@ def first_target_expected_at(cluster: ClusterState) -> datetime | None:
         claim = state_node.claim
         if node is None or node.name in out_of_service or node.is_control_plane:
             continue
+        if claim is not None and not claim.is_true("Initialized"):
+            # It is no target yet, and its timer has not started. It may never start, so the wait for that is limited.
+            if node.ready_since is not None and now < (gives_up_at := node.ready_since + wait_timeout(cluster)):
+                expected_times.append(gives_up_at)
+            continue
         ready_at = claim.changed_at("Initialized") if claim is not None else node.ready_since
         # The Node is Ready. If no time is recorded for the timer to count from, it is assumed to get requests now.
-        expected_times.append(ready_at + reaction_time(cluster) if ready_at is not None else cluster.snapshot.now)
+        expected_times.append(ready_at + reaction_time(cluster) if ready_at is not None else now)
     return min(expected_times, default=None)
 
 
