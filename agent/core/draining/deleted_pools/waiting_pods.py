@@ -100,10 +100,12 @@ def _can_all_pods_move(cluster: ClusterState, drain: Drain) -> bool:
     if any(_destination_blocker(cluster, drain, pod) for pod in drain.pods_to_move):
         return False
 
-    # Some pods have neither a blocker nor a target: protected, expendable and released pods, and those that are left to
-    # finish their work here. For each of them, it is enough that the labels and taints of another pool allow it.
+    # Some pods have neither a blocker nor a target: protected and released pods, and those that are left to finish
+    # their work here. For each of them, it is enough that the labels and taints of another pool allow it. Fixed workers
+    # do not count, because they may be full, and none can be launched. An expendable pod needs no other node.
     active_pods = (pod for pod in (*drain.pods_to_move, *drain.finishing_pods) if is_active(pod))
-    without_target = (pod for pod in active_pods if pod.key not in drain.placements.ready_targets)
+    needed_pods = (pod for pod in active_pods if not is_expendable(cluster.snapshot, pod))
+    without_target = (pod for pod in needed_pods if pod.key not in drain.placements.ready_targets)
     sample_nodes = cluster.once(_one_node_of_each_pool)
     return all(any(node_allows_pod(cluster, pod, node) for node in sample_nodes) for pod in without_target)
 
