@@ -38,7 +38,7 @@ def _fixes_for(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) 
     match cause.kind:
         case BlockerKind.NO_CONTROLLER:
             return [f"Delete the pod, or allow its eviction: {allow_eviction(namespace, name)}"]
-        case BlockerKind.PDB if _has_pod_with_several_pdbs(cluster, candidate):
+        case BlockerKind.PDB if _has_pod_with_several_pdbs(cluster, candidate, source.key):
             command = f"kubectl get pdb -n {shell_quote(namespace)}"
             return [f"Select each pod with only one PodDisruptionBudget. To list them: `{command}`"]
         case BlockerKind.PDB if source.kind == "PodDisruptionBudget":
@@ -50,9 +50,13 @@ def _fixes_for(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) 
             return []
 
 
-def _has_pod_with_several_pdbs(cluster: ClusterState, candidate: Candidate) -> bool:
-    """Return whether any pod of the node has more than one PodDisruptionBudget. The Eviction API rejects such a pod."""
-    return any(len(find_pdbs_of(cluster, pod)) > 1 for pod in candidate.pods)
+def _has_pod_with_several_pdbs(cluster: ClusterState, candidate: Candidate, pdb_key: str) -> bool:
+    """Return whether a pod of the node has this PodDisruptionBudget and another. The Eviction API rejects that pod."""
+    for pod in candidate.pods:
+        pdb_keys = [pdb.key for pdb in find_pdbs_of(cluster, pod)]
+        if pdb_key in pdb_keys and len(pdb_keys) > 1:
+            return True
+    return False
 
 
 def _pdb_fix(cluster: ClusterState, pdb: PodDisruptionBudget) -> str:
