@@ -11,12 +11,12 @@ from agent.model.actions import BeginTermination, DeletePod, DisruptNode, Undisr
 from agent.model.kubernetes import Condition, Taint
 from tests.build import NOW, meta, pod
 from tests.core.disruption.replacement_helpers import coming
-from tests.core.disruption.rules_disruption_helpers import Own, own, running, small, world
+from tests.core.disruption.rules_disruption_helpers import Own, guard, own, running, small, world
 
 
-def waiting(*awaited: str, **fields: Any) -> Own:
+def waiting(*awaited: str, number: int = 1, **fields: Any) -> Own:
     """A node that goes once others are there."""
-    found = own(1, running("a", cpu="1500m", memory="2Gi"), **fields)
+    found = own(number, running("a", cpu="1500m", memory="2Gi"), **fields)
     text = msgspec.json.encode(awaited).decode()
     about = msgspec.structs.replace(
         found.claim.meta, annotations=found.claim.meta.annotations | {names.REPLACED_BY: text}
@@ -105,3 +105,12 @@ def test_no_empty_node_is_removed_while_new_pod_waits_for_scheduler() -> None:
 
 def claims_that_go(*nodes: Own, **fields: Any) -> list[str]:
     return [x.claim.name for x in decide(world(*nodes, **fields)).actions if isinstance(x, DisruptNode)]
+
+
+def test_disruption_blocked_by_a_pdb_does_not_wait_for_the_pdb_of_an_unrelated_node() -> None:
+    blocked, recovering = waiting("workers-2"), waiting("workers-4", number=3)
+    in_shop = msgspec.structs.replace(recovering.pods[0], meta=meta("b", namespace="shop"))
+    unready = pod("c", meta=meta("c", namespace="shop"), node=own(4).node.name, ready=False)
+    pdbs = (guard(), msgspec.structs.replace(guard(), meta=meta("web", namespace="shop")))
+    plan = decide(world(blocked, own(2), recovering._replace(pods=(in_shop,)), own(4), pods=(unready,), pdbs=pdbs))
+    assert [x.claim.name for x in plan.actions if isinstance(x, UndisruptNode)] == ["workers-1"]

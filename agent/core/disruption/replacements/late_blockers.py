@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from agent.core.disruption_blockers.blocker import START_DELAYING_KINDS, BlockerKind, DisruptionBlocker
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.node_blockers import find_blockers
-from agent.core.disruption_blockers.running_gangs import extend_blockers_to_gangs
+from agent.core.disruption_blockers.running_gangs import extend_blockers_to_gangs, group_by_shared_gangs
 from agent.core.disruption_blockers.switchovers import has_pdb_with_unready_pods
 from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState
@@ -50,18 +50,26 @@ def find_late_blockers(
     # A blocker extends to the other nodes of a gang, except to unhealthy ones.
     healthy = (c for c in candidates if not node_health.is_under_repair(c.claim))
     blockers = extend_blockers_to_gangs(cluster, healthy, own_blockers)
-    # A PDB with unready pods may allow evictions again by itself. All nodes share this answer, so it covers a node that
-    # has the blocker from another node of its gang. It also keeps a node waiting whose own PDB has no unready pod.
-    any_pdb_may_recover = any(has_pdb_with_unready_pods(cluster, candidate) for candidate in candidates)
+    recovering = _claims_whose_pdb_may_recover(cluster, candidates)
 
     now = cluster.snapshot.now
     late_blockers: dict[ClaimName, LateBlocker] = {}
     for candidate in candidates:
         if blocker := blockers.get(candidate.claim.name):
             waited = now - (candidate.claim.changed_at("DisruptionReason") or now)
-            may_end_soon = _may_end_soon(blocker, waited, any_pdb_may_recover=any_pdb_may_recover)
+            may_end_soon = _may_end_soon(blocker, waited, pdb_may_recover=candidate.claim.name in recovering)
             late_blockers[candidate.claim.name] = LateBlocker(blocker.message, may_end_soon)
     return late_blockers
+
+
+def _claims_whose_pdb_may_recover(cluster: ClusterState, candidates: Sequence[Candidate]) -> set[ClaimName]:
+    """Return the NodeClaims that are blocked by a PDB with unready pods, and the others of their gangs."""
+    claim_names = {c.claim.name for c in candidates if has_pdb_with_unready_pods(cluster, c)}
+    for group in group_by_shared_gangs(candidates):
+        names_in_group = {c.claim.name for c in group}
+        if names_in_group & claim_names:
+            claim_names |= names_in_group
+    return claim_names
 
 
 def _first_blocker_of_drain(
@@ -74,11 +82,11 @@ def _first_blocker_of_drain(
     return None
 
 
-def _may_end_soon(blocker: DisruptionBlocker, waited: timedelta, *, any_pdb_may_recover: bool) -> bool:
+def _may_end_soon(blocker: DisruptionBlocker, waited: timedelta, *, pdb_may_recover: bool) -> bool:
     """Return whether a disruption that began ``waited`` ago should wait for the blocker to end."""
     match blocker.kind:
         case BlockerKind.PDB:
-            return any_pdb_may_recover and waited < _MAX_WAIT_FOR_PDB
+            return pdb_may_recover and waited < _MAX_WAIT_FOR_PDB
         case BlockerKind.NO_REPLACEMENT:
             # Every EC2NodeClass is unresolved for a moment after a restart of the daemon.
             return waited < _MAX_WAIT_FOR_NODE_CLASS
