@@ -72,8 +72,8 @@ class _VoluntarySearch(NamedTuple):
         attempt = self._shrink_until_replaceable(together)
         if attempt.chosen:
             return _with_blockers_of_others(attempt, blockers)
-        # The set's first node has had its try: shrinking drops it only once it is stuck alone, or while others are not.
-        others = [c for c in viable if c is not together[0] and self._has_budget(c)]
+        # The attempt has the blocker of the one node that it has already tried alone.
+        others = [c for c in viable if c.claim.name not in attempt.blockers and self._has_budget(c)]
         return self._select_one(others, blockers | attempt.blockers)
 
     def _select_one(self, nodes: Sequence[Candidate], blockers: dict[ClaimName, DisruptionBlocker]) -> Selection:

@@ -14,8 +14,8 @@ from agent.model.inputs.decision_settings import DecisionSettings
 from agent.model.inputs.in_process_state import InProcessState
 from agent.model.kubernetes import Condition, DisruptionBudget
 from agent.model.plan import Plan
-from agent.model.scheduling_constraints import Requirement
-from tests.build import NOW, node_class
+from agent.model.scheduling_constraints import PodAffinityTerm, Requirement
+from tests.build import NOW, ZONE_A, ZONE_C, meta, node_class
 from tests.core.disruption.rules_disruption_helpers import ANY, HASHED, Own, going, kept, own, running, world
 from tests.core.disruption.stuck_nodes_helpers import HOUR, full, with_local_volume
 
@@ -122,3 +122,13 @@ def test_expiration_waits_while_no_replacement_can_be_launched(trouble: dict[str
     alone = with_local_volume(2, is_disposable=True, expire_after_seconds=HOUR)
     asked = world(own(1, expire_after_seconds=HOUR), alone.pop("node"), **alone)
     assert set(going(decide(msgspec.structs.replace(asked, **trouble)))) == {"workers-1", "workers-2"}
+
+
+def test_drifted_node_is_tried_alone_if_the_node_that_displaced_it_is_stuck_alone() -> None:
+    """Only one node can launch. The second pod takes it, but needs the zone that the first pod has to leave first."""
+    apart = PodAffinityTerm(topology_key=names.ZONE, selector=(Requirement("app", "In", ("a",)),))
+    first = running("a", cpu="1200m", meta=meta("a", namespace="default", labels={"app": "a"}))
+    second = running("b", cpu="1500m", anti_affinity=(apart,), node_selector={names.ZONE: ZONE_A})
+    nodes = own(1, first, annotations=OLD), own(2, second, annotations=OLD, labels={names.ZONE: ZONE_C})
+    plan = decide(world(*nodes, settings=DecisionSettings(max_nodes=3)))
+    assert going(plan) == {"workers-1": "Drifted"}
