@@ -195,3 +195,9 @@ def test_pvc_that_is_named_after_its_pod_need_not_be_ephemeral(is_ephemeral, loc
     there = own(1, redis)
     cluster = ClusterState.of(world(there, volume_claims=(pvc,), volumes=(PersistentVolume(meta("ebs")),)))
     assert data_location_of(cluster, there.pods[0]) is location
+
+
+def test_empty_dir_of_a_terminating_pod_is_not_reported_as_memory():
+    terminating = replace(meta("shop", namespace="default"), deleted_at=NOW)
+    there = own(1, small("shop", meta=terminating, owner_kind="StatefulSet", empty_dir="uploads"))
+    assert data_location_of(ClusterState.of(world(there)), there.pods[0]) is DataLocation.EMPTY_DIR
