@@ -90,7 +90,9 @@ def _message(
             break
 
     node_names = [str(claim.node_name) for claim in claims[:_MAX_NAMES_IN_MESSAGE]]
-    return f"{'; '.join(parts)}. To only silence this warning: {protect_nodes(*node_names)}"
+    kept = "the node" if len(claims) == 1 else pluralize(len(node_names), "node")
+    advice = f"To stop consolidating and updating {kept} and silence this warning: {protect_nodes(*node_names)}"
+    return f"{'; '.join(parts)}. {advice}"
 
 
 def _describe_suspected_data(cluster: ClusterState, pool: NodePool, pods: Sequence[Pod]) -> list[str]:
