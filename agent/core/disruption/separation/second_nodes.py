@@ -161,7 +161,8 @@ def schedule_on_new_node(cluster: ClusterState, pod: Pod) -> SchedulingResult:
 def _input_for_new_nodes_only(cluster: ClusterState, pod: Pod) -> SchedulingInput:
     """Return a scheduler input in which existing nodes take no pod, but still count against the cluster-wide limits."""
     # The size of a new node depends only on the pod and the DaemonSets, so all other pods are left out. The copy of the
-    # cluster shares the original's indexes and its cache for ``once``.
+    # cluster shares the original's indexes and its cache for ``once``, so what it caches from ``bound_pods`` is
+    # incomplete. That is only the list of failing workloads, which provisioning has cached already if pods are pending.
     daemon_pods = tuple(other for other in cluster.bound_pods if other.is_daemonset_pod)
     inputs = build_scheduling_input(replace(cluster, bound_pods=daemon_pods), (pod,))
     # The scheduler only counts ``stand_in_claims``, and places nothing on them.
