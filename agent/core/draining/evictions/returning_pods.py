@@ -2,7 +2,8 @@
 
 A replacement pod comes back in two ways, and its creation time shows that it did (``arrived_during_drain``):
 
-* It tolerates the drain's taint. It may land elsewhere next time, so it is evicted again after a delay.
+* It tolerates the drain's taint, so it may land elsewhere next time. If the drain still waits for it, as for a
+  PodDisruptionBudget (see ``awaited_pods``), it is evicted again after a delay.
 * Its template names the node, so it would always come back (``arrived_despite_cordon``).
 
 ``disruption`` says why the node is removed, and is None for a node that stays.
