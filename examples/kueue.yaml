@@ -1,4 +1,4 @@
-# Kueue admits the Jobs of the queue "training" once Joinery has all of their nodes. See docs/nodes/kueue.md.
+# Kueue admits the Jobs of the queue "training" once Joinery has all of their nodes. See docs/nodes/gpu.md.
 apiVersion: kueue.x-k8s.io/v1beta2
 kind: ProvisioningRequestConfig
 metadata:

@@ -1,4 +1,4 @@
-# Capacity for eight pods that must start together, in the NodePool of worker-scalable.yaml. See docs/nodes/kueue.md.
+# Capacity for eight pods that must start together, in the NodePool of worker-scalable.yaml. See docs/nodes/gpu.md.
 apiVersion: v1
 kind: PodTemplate
 metadata:

@@ -65,7 +65,7 @@ spec:
                 minItems: 1
                 type: array
               provisioningClassName:
-                description: The class, which decides whether Joinery launches nodes.
+                description: The class. Joinery handles only `best-effort-atomic-scale-up.autoscaling.x-k8s.io` and `check-capacity.autoscaling.x-k8s.io`.
                 maxLength: 253
                 pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*$
                 type: string
@@ -73,7 +73,7 @@ spec:
                 additionalProperties:
                   maxLength: 255
                   type: string
-                description: Parameters, such as `ValidUntilSeconds`.
+                description: The parameters. Joinery reads only `ValidUntilSeconds`, `noRetry` and `processorInstance`.
                 maxProperties: 100
                 type: object
             required:

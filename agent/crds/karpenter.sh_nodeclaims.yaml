@@ -93,6 +93,7 @@ spec:
                       minimum: 1
                       type: integer
                       description: Each launch lets EC2 choose among at least this many values, such as instance families.
+                        Not allowed in a NodeOverlay.
                   required:
                   - key
                   - operator

@@ -69,7 +69,8 @@ spec:
                       maximum: 50
                       minimum: 1
                       type: integer
-                      description: Not allowed in a NodeOverlay.
+                      description: Each launch lets EC2 choose among at least this many values, such as instance families.
+                        Not allowed in a NodeOverlay.
                   required:
                   - key
                   - operator
@@ -102,15 +103,17 @@ spec:
                   - type: string
                   pattern: ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                   x-kubernetes-int-or-string: true
-                description: Additional resources that each node will have, such as huge pages or devices. Cannot change `cpu`,
-                  `memory`, `ephemeral-storage` or `pods`.
+                description: Additional resources that the nodes will have, such as huge pages or your device plugin's devices.
+                  Cannot change `cpu`, `memory`, `ephemeral-storage` or `pods`. NodePools that share an EC2NodeClass have
+                  the same capacity per instance type. If an overlay with `capacity` selects only some of them, Joinery ignores
+                  it, so give those NodePools their own EC2NodeClass.
                 type: object
               weight:
                 maximum: 10000
                 minimum: 1
                 type: integer
-                description: If several overlays set the same price or resource, the highest weight wins. An overlay without
-                  a weight loses to any with one.
+                description: 'If several overlays set the same price or resource, the highest weight wins. At equal weights,
+                  Joinery entirely ignores the overlay whose name comes first alphabetically. Default: lowest priority.'
                 format: int32
             required:
             - requirements

@@ -318,12 +318,12 @@ def _instance_profile(template: Description, notes: list[str]) -> str:
     if not name:
         notes.append(
             f"the launch template has no instance profile; replace {_PROFILE_PLACEHOLDER} with a profile whose role "
-            "is allowed to read the join token (docs/operate/iam.md, The node)"
+            "is allowed to read the join token (docs/operate/security.md, The node)"
         )
         return _PROFILE_PLACEHOLDER
     notes.append(
         f"the role of instance profile {name} must be allowed to read the join token, or new nodes cannot join the "
-        "cluster (docs/operate/iam.md, The node)"
+        "cluster (docs/operate/security.md, The node)"
     )
     return name
 

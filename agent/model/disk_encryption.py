@@ -10,7 +10,7 @@ from typing import Final
 KMS_KEY_ADVICE: Final = (
     "the KMS key of the EBS volumes (the EC2NodeClass's kmsKeyID, or else the account's default key for EBS) is "
     "probably disabled, or not usable by Joinery's IAM role; enable the key and grant that role access "
-    "(docs/operate/iam.md, Encrypted disks), or set ebs.encrypted: false in the EC2NodeClass's "
+    "(docs/operate/security.md, Encrypted disks), or set ebs.encrypted: false in the EC2NodeClass's "
     "blockDeviceMappings"
 )
 

@@ -1,8 +1,8 @@
 """The status document that `joinery status`, the status page and ``/api/v1/status`` all show.
 
-The classes define its JSON (docs/reference/json-status.md), with ``StatusDocument`` at the top. Fields may be added,
-but never renamed or dropped. Money is in US dollars at list price, CPU is in cores, and memory and storage are in
-bytes. ``status_problems`` derives the list of problems and the headline from a document.
+The classes define its JSON (docs/reference/json.md), with ``StatusDocument`` at the top. Fields may be added, but never
+renamed or dropped. Money is in US dollars at list price, CPU is in cores, and memory and storage are in bytes.
+``status_problems`` derives the list of problems and the headline from a document.
 
 In the names of classes, *Fleet* means all nodes of the cluster, not an EC2 Fleet. The fields ``trouble`` hold problems.
 

@@ -57,7 +57,7 @@ _ADVICE_BY_PHASE: Final = {
     "ecr": _INTERNET_ADVICE,
     "disks": "check spec.instanceStorePolicy of the EC2NodeClass",
     "token": (
-        "check that the nodes' IAM role is allowed to read the bootstrap token (docs/operate/iam.md, The node) "
+        "check that the nodes' IAM role is allowed to read the bootstrap token (docs/operate/security.md, The node) "
         "and that the subnet reaches SSM; to see whether a token is published: `joinery token verify`"
     ),
     "certificate": f"{_JOIN_ADVICE}; nodes must also reach SSM",

@@ -16,7 +16,7 @@ def test_field_docs_and_manual_warn_that_new_types_drop_idle_connections_within_
     schema = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
     for name in ("spec", "connectionTracking", "tcpEstablishedTimeout"):
         schema = schema["properties"][name]
-    manual = (ROOT / "docs/nodes/network.md").read_text().partition("## Idle connections")[2].partition("\n## ")[0]
+    manual = (ROOT / "docs/nodes/your-cluster.md").read_text().partition("## Idle connections")[2].partition("\n## ")[0]
     for text in (schema["description"], manual):
         assert all(fact in " ".join(text.split()) for fact in ("350", "Nitro v6", "five days"))
     assert "connectionTracking.tcpEstablishedTimeout" in manual

@@ -25,7 +25,6 @@ def _workload(api_version: str, kind: str, **pod: str) -> dict[str, Any]:
 
 WHOLE: dict[str, dict[str, Any]] = {
     SETTINGS: {"clusterName": "team", "region": "us-east-1"},
-    "/etc/joinery/agent.yaml": {"clusterName": "team", "region": "us-east-1"},
     "secrets.yaml": {"clusterName": "team", "region": "us-east-1"},
     "the NodePool": POOL,
     "the EC2NodeClass": CLASS,

@@ -95,7 +95,7 @@ def test_every_example_nodepool_states_its_capacity_type() -> None:
 )
 def test_budget_windows_open_at_the_documented_times(heading: str, reason: str, berlin: str, nodes: int) -> None:
     [pool] = convert_documents(
-        load_documents(json.dumps(example_under("workloads/maintenance-windows.md", heading)), "").documents
+        load_documents(json.dumps(example_under("workloads/disruption.md", heading)), "").documents
     ).pools
     assert (
         allowed_disruptions(pool, reason, datetime.fromisoformat(f"{berlin}+01:00"), total=20, used_count=0)[0] == nodes
@@ -112,8 +112,8 @@ def test_the_rules_for_databases_keep_them_off_joinerys_nodes_and_off_spot() -> 
     capacity = {"key": "karpenter.sh/capacity-type", "operator": "In", "values": ["spot", "on-demand"]}
     pool = changed(POOL, ("spec.template.spec.requirements", [capacity]))
     assert [one["capacityType"] for one in launches(pool, CLASS, WHOLE["the StatefulSet"])] == ["spot"]
-    assert launches(pool, CLASS, example_under("workloads/databases.md", "Run a database on fixed nodes")) == []
-    on_ebs = example_under("workloads/databases.md", "One replica on EBS")
+    assert launches(pool, CLASS, example_under("workloads/data.md", "Run a database on fixed nodes")) == []
+    on_ebs = example_under("workloads/data.md", "One replica on EBS")
     assert [one["capacityType"] for one in launches(pool, CLASS, on_ebs)] == ["on-demand"]
 
 
@@ -125,6 +125,6 @@ def test_the_spread_constraints_give_two_replicas_two_nodes() -> None:
 
 
 def test_the_pod_of_the_gpu_page_gets_a_node_of_its_pool() -> None:
-    pool, job = (example_under("nodes/gpu.md", "3. Create the NodePool", number) for number in (0, 1))
-    node_class = example_under("nodes/gpu.md", "2. Create the EC2NodeClass")
+    pool, job = (example_under("nodes/gpu.md", "Create the NodePool", number) for number in (0, 1))
+    node_class = example_under("nodes/gpu.md", "Create the EC2NodeClass")
     assert [one["nodePool"] for one in launches(pool, node_class, job)] == ["gpu"]

@@ -20,17 +20,17 @@ KEEP = {names.DO_NOT_DISRUPT: "true"}
 WEB = Service(meta("web", namespace="default"), "Service", (Requirement("app", "In", ("web",)),))
 CASES: dict[str, dict[str, Any]] = {
     "none of the following": {},
-    "local data, such as a local PersistentVolume or a database's `emptyDir`": {"pod": {"host_folder": "/srv/db"}},
-    "a `Recreate` Deployment's only pod, writing to a volume such as EFS": {
+    "data on its own disks, or detected in an `emptyDir` or in memory": {"pod": {"host_folder": "/srv/db"}},
+    "a `Recreate` Deployment's only pod on a shared volume": {
         "pod": {"writes_to_network_volume": True},
         "cluster": {"workloads": {"web": Workload(meta("web"), "Deployment", recreates=True)}},
     },
-    "a Service's only ready pod": {"cluster": {"services": (WEB,)}},
+    "the only ready pod behind a Service, unless it is handed over": {"cluster": {"services": (WEB,)}},
+    "a pod annotated `do-not-disrupt`": {"pod_annotations": KEEP},
     "a pod whose PodDisruptionBudget allows no eviction": {"cluster": {"pdbs": (guard(),)}},
     "a Job or CI runner that must finish": {"pod": {"restart_policy": "Never"}},
-    "a pod annotated `karpenter.sh/do-not-disrupt`": {"pod_annotations": KEEP},
-    "the annotation `karpenter.sh/do-not-disrupt` on the Node": {"node_annotations": KEEP},
     "a long-running pod without a controller": {"pod": {"owner_kind": "", "owner_uid": ""}},
+    "the annotation `do-not-disrupt` on the node itself": {"node_annotations": KEEP},
     'a NodePool whose disruption budget is always `"0"`': {"pool": {"budgets": (DisruptionBudget(nodes="0"),)}},
 }
 

@@ -22,18 +22,20 @@ SERVICE = Service(meta("web", namespace="default"), "Service", (Requirement("app
 DAY, TEN_MINUTES, SECOND = timedelta(days=1), timedelta(minutes=10), timedelta(seconds=1)
 STATEFUL, JOB = {"kind": "StatefulSet"}, {"kind": "Job", "restart_policy": "Never", "services": ()}
 CASES: dict[str, list[dict[str, Any]]] = {
-    "a pod under 24 hours old": [{"age": DAY - SECOND}],
-    "an older pod": [{"age": DAY}],
-    'an older pod annotated `joinery.sh/hand-over: "true"`': [{"age": DAY, "annotation": names.HAND_OVER}],
-    "no readiness probe": [{"lacks_probe": True}],
-    "data in an `emptyDir`": [{"empty_dir": "data"}],
-    "data in memory, as in Redis": [{"data_store_evidence": "port 6379"}],
-    "an EBS volume": [{"claims": ("data",)}],
-    "the strategy `Recreate`": [{"may_surge": False}],
-    "`Recreate` and a shared volume": [{"may_surge": False, "recreates": True, "writes_to_network_volume": True}],
-    "Joinery's setting `handOver: false`": [{"hand_over": False}],
-    "no Service": [{"services": ()}],
     "a Deployment or StatefulSet with several replicas": [{"replicas": 2}, STATEFUL | {"replicas": 3}],
+    "`api` on its pod's first day": [{"age": DAY - SECOND}],
+    "`api` after that day": [{"age": DAY}],
+    '`api` annotated `joinery.sh/hand-over: "true"`': [{"age": DAY, "annotation": names.HAND_OVER}],
+    "`api` without the probe": [{"lacks_probe": True}],
+    "`api` with data in an `emptyDir`": [{"empty_dir": "data"}],
+    "`api` as a cache without a volume, such as Redis": [{"data_store_evidence": "port 6379"}],
+    "`api` with an EBS volume": [{"claims": ("data",)}],
+    "`api` with the strategy `Recreate`": [{"may_surge": False}],
+    "`api` with `Recreate` and a volume that two nodes can mount": [
+        {"may_surge": False, "recreates": True, "writes_to_network_volume": True}
+    ],
+    "`api` if hand-overs are off": [{"hand_over": False}],
+    "`api` without a Service, such as a queue worker": [{"services": ()}],
     "a StatefulSet with one replica and an EBS volume": [STATEFUL | {"claims": ("data",)}],
     "a StatefulSet with several replicas and data in an `emptyDir`": [STATEFUL | {"replicas": 2, "empty_dir": "db"}],
     "a database whose operator switches over": [{"kind": "Cluster", "replicas": 2, "pdbs": (guard(is_owned=True),)}],
@@ -53,16 +55,12 @@ def rows(heading: str, page: str = "workloads/workloads.md") -> list[list[str]]:
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines if line.startswith("| ")][1:]
 
 
-TABLES = ("Single-replica Deployments", "Replicas and databases", "Jobs", "Pods that block eviction")
-OUTCOME_ROWS = [row for heading in TABLES for row in rows(heading)]
-
-
 def quoted(cells: list[str]) -> set[str]:
     return set(re.findall(r"`([^`]+)`", " ".join(cells)))
 
 
 def answer(**case: Any) -> WorkloadAssessment:
-    """Return the answer for a one-pod Deployment with these differences. Those not taken out here are pod fields."""
+    """Return the answer for `api` with these differences. Those not taken out here are fields of its pods."""
     kind, replicas, born = case.pop("kind", "ReplicaSet"), case.pop("replicas", 1), NOW - case.pop("age", SECOND)
     top, owner = meta("web", namespace="default"), meta("web-abc", namespace="default")
     strategy = {name: case.pop(name) for name in ("may_surge", "recreates") if name in case}
@@ -90,7 +88,7 @@ def answer(**case: Any) -> WorkloadAssessment:
     return one
 
 
-@pytest.mark.parametrize("row", OUTCOME_ROWS, ids=lambda row: row[0])
+@pytest.mark.parametrize("row", rows("Will my pod be restarted?"), ids=lambda row: row[0])
 def test_workload_has_the_outcome_documented_in_its_row(row: list[str]) -> None:
     name, saving, upgrade, why = row
     for case in CASES[name]:
@@ -100,17 +98,14 @@ def test_workload_has_the_outcome_documented_in_its_row(row: list[str]) -> None:
 
 
 def test_the_table_has_every_case() -> None:
-    assert [row[0] for row in OUTCOME_ROWS] == list(CASES)
+    assert [row[0] for row in rows("Will my pod be restarted?")] == list(CASES)
 
 
 def test_every_data_location_code_is_documented() -> None:
-    explained = Page(ROOT / "docs/reference/json-workloads.md").text.partition("# Values of `where`\n")[2]
-    assert quoted([explained]) >= {one.code for one in DataLocation}
+    assert quoted([row[1] for row in rows("Workloads", "reference/json.md")]) >= {one.code for one in DataLocation}
 
 
 def test_every_field_of_the_json_is_explained() -> None:
-    [sample] = Page(ROOT / "docs/reference/json-workloads.md").json_samples()
-    printed, [explained] = document(answer()), sample["workloads"]
-    assert set(explained) == set(printed)
-    assert set(explained["saving"]) == set(printed["saving"])
-    assert set(explained["data"]) == set(printed["data"])
+    printed, explained = document(answer()), rows("Workloads", "reference/json.md")
+    assert quoted([row[0] for row in explained]) == set(printed)
+    assert quoted([row[1] for row in explained]) >= {*printed["saving"], *printed["data"]}

@@ -1,4 +1,4 @@
-"""Runs the commands of the installation guides on a sandbox without any of Joinery's permissions, tags or labels."""
+"""Runs the commands of docs/start/install.md on a sandbox without any of Joinery's permissions, tags or labels."""
 
 import json
 import re
@@ -34,9 +34,7 @@ from tests.migration.migration import Migration
 
 PAGE = Page(ROOT / "docs/start/install.md")
 README = Page(ROOT / "README.md")
-_, INSTALL, _, FIRST_NODE = map(str.splitlines, PAGE.blocks("sh"))
-WRITE, RUN, [TERMINATE], BACK = map(str.splitlines, Page(ROOT / "docs/start/replace-workers.md").blocks("sh"))
-_, _, IMPORT, APPLY, _ = map(str.splitlines, Page(ROOT / "docs/start/install-manually.md").blocks("sh"))
+_, INSTALL, FIRST_NODE, WRITE, RUN, [TERMINATE], BACK, _, _, IMPORT = (one.splitlines() for one in PAGE.blocks("sh"))
 EMPTY = WRITE + RUN
 OLD = ("worker-ai", "worker-storage")
 SCREEN = 30
@@ -257,10 +255,7 @@ def test_guide_and_a_second_step_each_lower_the_cost_of_the_readme_example_as_pr
     before, first_invoice = team.bill(), team.monthly_invoice()
     *which, install = INSTALL
     [at_first] = team.play(which)
-    assert at_first in Page(ROOT / "docs/start/cost.md").blocks("text")
-    [excerpt] = README.blocks("text")
-    assert excerpt in at_first
-    assert f"workers cost ${workers_bill(at_first):,} a month" in README.text
+    assert at_first in README.blocks("text")
     assert len(at_first.splitlines()) <= SCREEN
     first_answer = json.loads(team.cost_on_a_laptop("-o", "json"))
     promised, saving = savings(first_answer), first_answer["fixedNodes"]["savingPerHour"]
@@ -303,7 +298,7 @@ def test_guide_and_a_second_step_each_lower_the_cost_of_the_readme_example_as_pr
     assert team.bill() == before
 
     # And to the end, with the commands of an installation by hand. The script's edits are still in place.
-    *_, said = team.play([*IMPORT, *APPLY, script])
+    *_, said = team.play([*IMPORT[:-1], script])
     assert team.bill() > before, "the emptied workers still cost money"
     team.give_back(said)
     team.wait("the moved pods", lambda: team.is_at_rest(2))

@@ -10,27 +10,13 @@ import yaml
 from click.testing import CliRunner
 
 from agent.cli import root
-from tests.docs.examples import merged
 from tests.manifests.cases import CLASS, changed
 
 pytestmark = pytest.mark.slow
 
 GUIDE = (Path(__file__).parents[2] / "docs" / "start/from-cluster-autoscaler.md").read_text()
-SECTION = GUIDE.partition("## 3. Protect pods with local data")[2].partition("\n## ")[0]
-IMPORTED_POOL = yaml.safe_load("""
-apiVersion: karpenter.sh/v1
-kind: NodePool
-metadata: {name: workers}
-spec:
-  template:
-    spec:
-      nodeClassRef: {group: karpenter.k8s.aws, kind: EC2NodeClass, name: workers}
-      requirements:
-      - {key: kubernetes.io/arch, operator: In, values: [amd64]}
-      - {key: karpenter.sh/capacity-type, operator: In, values: [on-demand]}
-  limits: {nodes: 10}
-""")
-KEEPING_POOL = merged(IMPORTED_POOL, yaml.safe_load(re.findall(r"```yaml\n(.*?)```", SECTION, re.DOTALL)[0]))
+SECTION = GUIDE.partition("## Data in emptyDir")[2].partition("\n## ")[0]
+KEEPING_POOL = yaml.safe_load(re.findall(r"```yaml\n(.*?)```", SECTION, re.DOTALL)[0])
 PLAIN_POOL = changed(KEEPING_POOL, ("spec.disruption", {"consolidateAfter": "10m"}))
 ANNOTATION = yaml.safe_load(re.findall(r"add the annotation `(.*?)`", SECTION)[0])
 BORN = "2026-01-01T00:00:00Z"

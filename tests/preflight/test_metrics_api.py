@@ -39,4 +39,4 @@ def test_metrics_server_is_suggested_only_if_needed_and_unavailable(tmp_path, re
         server.close()
 
     assert [(one.level, one.message.rpartition(": ")[2]) for one in findings] == expected
-    assert all("docs/workloads/metrics-server.md" in one.fix for one in findings if one.level == "warn")
+    assert all("docs/workloads/memory.md" in one.fix for one in findings if one.level == "warn")

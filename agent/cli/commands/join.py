@@ -82,9 +82,6 @@ def join(
 ) -> None:
     """Join an existing instance to the cluster. Joinery never drains or terminates it.
 
-    The instance needs Ubuntu or Debian, SSH access and passwordless sudo. Its host key must be in your known hosts,
-    and ~/.ssh/config is ignored. If the connection breaks, run the command again.
-
     Exit codes: 0 the instance is a Ready node, 1 it is not, 64 usage error.
     """
     options = JoinOptions(_parse_node(node_name, labels, taints), reset)

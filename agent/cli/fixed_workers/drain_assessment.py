@@ -210,8 +210,7 @@ def _memory_risk_cause_and_fix(
         )
     else:
         fix = Instruction(
-            "Or install metrics-server, so that the daemon knows the pods' memory usage; "
-            "see docs/workloads/metrics-server.md."
+            "Or install metrics-server, so that the daemon knows the pods' memory usage; see docs/workloads/memory.md."
         )
     return "the daemon does not know the actual memory usage, which can exceed the memory requests", fix
 

@@ -21,7 +21,7 @@ _ALLOCATION_MODE_ADVICE: Final = (
     "allocationMode All takes every matching device of a node, which can conflict with other requests, a constraint "
     f"or the limit of {MAX_DEVICES_PER_CLAIM} devices; use allocationMode ExactCount with a count instead"
 )
-_OVERLAY_ADVICE: Final = "a NodeOverlay can describe more devices (docs/nodes/dra-devices.md)"
+_OVERLAY_ADVICE: Final = "a NodeOverlay can describe more devices (docs/nodes/gpu.md)"
 
 
 def explain_no_instance_type(

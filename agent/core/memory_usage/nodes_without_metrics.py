@@ -72,7 +72,7 @@ def explain_missing_metrics(node_names: Sequence[str], requests: Iterable[Certif
     if other_nodes:
         causes.append(
             f"on {format_node_names(other_nodes)}, metrics-server probably cannot reach the kubelet's port 10250, or "
-            "the kubelet's certificate is self-signed (see docs/workloads/metrics-server.md); to see which: "
+            "the kubelet's certificate is self-signed (see docs/workloads/memory.md); to see which: "
             "`kubectl logs -n kube-system deployment/metrics-server --tail 20`"
         )
     return "; ".join(causes)

@@ -84,7 +84,7 @@ spec:
 ```
 
 Put numbers, `true` and `false` in quotes. Numeric labels support the operators `Gt` and `Lt`, and in a NodePool also
-`Gte` and `Lte`.
+`Gte` and `Lte`. Pods can also select your own labels from a NodePool's `spec.template.metadata.labels`.
 """
 
 

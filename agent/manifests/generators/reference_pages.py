@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from agent.manifests.generators.crds import Crd, object_schema
-from agent.manifests.generators.reference_texts import CONDITIONS, INTRODUCTIONS, SPEC_NOTES, SUBSECTIONS
+from agent.manifests.generators.reference_texts import CONDITIONS, INTRODUCTIONS, SUBSECTIONS
 from agent.manifests.userdata_checks.ami_families import AMI_FAMILIES, AmiFamily
 
 Schema = dict[str, Any]
@@ -29,8 +29,8 @@ def with_family_table(text: str) -> str:
     text_before, _, table_and_after = text.partition(_TABLE_BEGIN)
     _, _, text_after = table_and_after.partition(_TABLE_END)
     lines = [
-        "| `amiFamily` | Default image | Aliases for other releases | Root device |",
-        "|---|---|---|---|",
+        "| `amiFamily` | default image | other aliases | packages | `userData` | disks |",
+        "|---|---|---|---|---|---|",
     ]
     # By name, but those without a default image (Custom) last.
     families = sorted(AMI_FAMILIES, key=lambda family: (family.published is None, family.name))
@@ -42,7 +42,7 @@ def _family_row(family: AmiFamily) -> str:
     """Return the Markdown table row for an AMI family."""
     ami_source = family.published
     if ami_source is None:
-        return f"| `{family.name}` | None | | Depends on your image |"
+        return f"| `{family.name}` | none; choose one | | your own script's | as the image reads it | as in the image |"
 
     default_version, *other_latest_versions = ami_source.latest
     default_image = family.display_name.format(version=default_version)
@@ -50,11 +50,15 @@ def _family_row(family: AmiFamily) -> str:
         f"`{family.alias}@{version}`" for version in (*other_latest_versions, *ami_source.other_versions)
     )
 
+    packages: str = family.package_manager
+    if packages == "none":
+        packages = "in the image" if family.is_bottlerocket else "downloaded"
+
     disks = f"`{family.root_device}`"
     if family.data_device:
         disks += f"; pods use `{family.data_device}`"
 
-    cells = (f"`{family.name}`", default_image, other_aliases)
+    cells = (f"`{family.name}`", default_image, other_aliases, packages, family.user_data)
     return f"| {' | '.join(cells)} | {disks} |"
 
 
@@ -73,7 +77,6 @@ def reference_page(spec: Crd) -> str:
         "",
         "## spec",
         *_tables(root["properties"]["spec"], "spec", SUBSECTIONS.get(spec.kind, {})),
-        *(["", SPEC_NOTES[spec.kind]] if spec.kind in SPEC_NOTES else []),
         "",
         "## status",
         *_tables(root["properties"]["status"], "status", {}),

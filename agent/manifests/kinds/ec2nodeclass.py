@@ -52,8 +52,7 @@ class EC2NodeClassSpec(SpecModel):
 
     ami_family: FamilyName | None = None
     """The operating system. Required unless a term has an `alias`. With `Custom`, your `userData` must set up and join
-    the node. `AL2` and Windows are accepted but not supported. Joinery only: `Ubuntu`, `Debian`, `RHEL` and
-    `Flatcar`."""
+    the node. `AL2` and Windows nodes cannot join. Karpenter lacks `Ubuntu`, `Debian`, `RHEL` and `Flatcar`."""
     ami_selector_terms: tuple[AmiSelectorTerm, ...] = Field(default=(), max_length=MAX_TERMS)
     """Selects AMIs. Joinery records the newest match for each architecture in `status.amis`, and keeps using it until
     you edit the terms or run `joinery ami bump`. Required for `Custom`. Default: the distribution's official AMI."""
@@ -64,7 +63,9 @@ class EC2NodeClassSpec(SpecModel):
     """Has no effect, because Joinery always replaces nodes whose AMI is no longer selected."""
     bake: Boolean | None = None
     """Joinery only. Whether to build a *baked image*: an AMI with containerd and the kubelet preinstalled, so that
-    nodes start faster."""
+    nodes start faster. Requires `bakeImages: true` in Joinery's settings. Default: `true`, unless you select your own
+    AMI, call `kubeadm join` yourself, or allow only nodes above $1 per hour. Flatcar, Bottlerocket and `Custom` are
+    never baked. Changing this field replaces no nodes."""
     subnet_selector_terms: tuple[SubnetSelectorTerm, ...] = Field(min_length=1, max_length=MAX_TERMS)
     """Subnets to launch in. In each zone, Joinery uses the one with the most free addresses."""
     security_group_selector_terms: tuple[SecurityGroupSelectorTerm, ...] = Field(min_length=1, max_length=MAX_TERMS)
@@ -91,8 +92,7 @@ class EC2NodeClassSpec(SpecModel):
     """KubeletConfiguration fields that override the cluster's. Joinery uses `maxPods`, `podsPerCore`, `kubeReserved`,
     `systemReserved` and `evictionHard` to calculate which pods fit on a node."""
     block_device_mappings: tuple[BlockDeviceMapping, ...] = Field(default=(), max_length=50)
-    """The nodes' disks. By default, they are the AMI's, and the one with the kubelet's directory is enlarged to 20 GiB
-    if it is smaller."""
+    """The nodes' disks. Default: the AMI's disks, with the kubelet's at least 20 GiB."""
     instance_store_policy: Literal["RAID0"] | None = None
     """Combines the instance store disks into one file system for the kubelet and containerd. With `amiFamily: Custom`,
     your script must mount them. Default: they are unused."""
@@ -247,7 +247,7 @@ class EC2NodeClassStatus(StatusModel):
     instance_profile: str | None = None
     """Instance profile in use."""
     observed_generation: Integer | None = OBSERVED_GENERATION
-    """The `metadata.generation` that Joinery last processed, or -1 if none yet."""
+    """The `metadata.generation` that Joinery last processed, or -1."""
     conditions: Conditions = CONDITION_LIST
     """Whether Joinery can launch instances."""
 

@@ -60,9 +60,8 @@ class Ebs(SpecModel):
     """An EBS volume. The ranges of iops and throughput depend on the type and are EC2's to check."""
 
     delete_on_termination: Boolean | None = None
-    """Whether EC2 deletes the volume with its instance. Default: `true`. While the node has local PersistentVolumes or
-    `hostPath` data (except a DaemonSet's), Joinery turns this off. If the instance then terminates, you pay for the
-    volume until you delete it."""
+    """Whether EC2 deletes the volume with its instance. Default: `true`. Joinery turns this off while the node has
+    local PersistentVolumes or `hostPath` data."""
     encrypted: Boolean | None = None
     """Default: `true`. With `false`, EC2 still encrypts the volume if the AMI or your account requires it."""
     iops: Annotated[Integer, Between(1)] | None = Field(None, json_schema_extra={"format": "int64"})

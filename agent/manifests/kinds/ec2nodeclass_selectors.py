@@ -84,9 +84,8 @@ class AmiSelectorTerm(SpecModel):
     alias: (
         Annotated[str, Matching(_AMI_ALIAS_PATTERN, 'an image alias such as "ubuntu@latest"', max_length=30)] | None
     ) = None
-    """A distribution's official AMI, not an EKS-optimized one: `ubuntu`, `debian`, `rhel`, `al2023`, `flatcar` or
-    `bottlerocket`, followed by `@latest` or a release, as in `debian@12`. For `al2023`, the release is a kernel
-    version. It must be the only term."""
+    """A distribution's official AMI, such as `ubuntu@latest` or `debian@12`. These are not EKS-optimized AMIs. It must
+    be the only term."""
     tags: Tags = Field(default_factory=dict)
     """The AMI's tags."""
     id: Annotated[str, Matching("ami-[0-9a-z]+", "an image id (ami-…)", max_length=30)] | None = None

@@ -54,15 +54,15 @@ class Budget(SpecModel):
 
     nodes: Annotated[str, Matching(_BUDGET_NODES_PATTERN, "a number of nodes or a percentage of 0%..100%")] = "10%"
     """How many nodes may be disrupted at once: a count such as `"5"`, or a percentage of the NodePool, rounded up.
-    `"0"` blocks consolidation and drift. To block expiration, it also needs a `schedule`."""
+    `"0"` blocks disruption."""
     schedule: Schedule | None = None
     """When the budget becomes active, as a cron expression such as `0 8 * * mon-fri`. Times are in UTC, or in the zone
     of the NodePool's annotation `joinery.sh/time-zone`. Default: always active."""
     duration: BudgetDuration | None = None
     """How long the budget then stays active, such as `10h`. Set it together with `schedule`."""
     reasons: Annotated[tuple[BudgetReason, ...], Field(max_length=50)] | None = None
-    """Which removals the budget limits. `Empty` and `Underutilized` are consolidation. Default: all except `Unhealthy`.
-    An empty list matches none."""
+    """Which disruptions the budget limits. `Underutilized` and `Empty` mean consolidation, and `Unhealthy` means
+    replacing broken nodes. Default: all except `Unhealthy`. An empty list matches none."""
 
     RULES = (
         CrossFieldRule(
@@ -81,8 +81,8 @@ class Disruption(SpecModel):
     """How long Joinery waits, after a pod is added to or removed from a node, before consolidating that node. `Never`
     disables consolidation."""
     consolidation_policy: Literal["WhenEmpty", "WhenEmptyOrUnderutilized", "Balanced"] = "WhenEmptyOrUnderutilized"
-    """`WhenEmpty` removes only nodes that run nothing but DaemonSet pods. The others also move pods to cheaper nodes,
-    `Balanced` less often."""
+    """`WhenEmpty` removes only nodes that run nothing but DaemonSet pods. `WhenEmptyOrUnderutilized` also moves pods to
+    cheaper nodes. So does `Balanced`, but it requires about three times the saving per evicted pod."""
     budgets: tuple[Budget, ...] = Field(
         default_factory=lambda: (Budget(),), max_length=50, json_schema_extra={"default": [{"nodes": "10%"}]}
     )
@@ -112,16 +112,18 @@ class TemplateSpec(SpecModel):
     node_class_ref: NodeClassRef
     """The EC2NodeClass that configures the instances."""
     requirements: tuple[PoolRequirement, ...] = Field(max_length=100)
-    """Conditions on labels that every new node must meet. An empty list allows any instance, including Spot."""
+    """Conditions on labels that every new node must meet. An empty list is valid, and allows Spot instances."""
     taints: tuple[Taint, ...] = Field(default=(), max_length=100)
     """Permanent taints of the nodes."""
     startup_taints: tuple[Taint, ...] = Field(default=(), max_length=100)
     """Taints that your own DaemonSet removes once it has prepared the node. Pods need not tolerate them."""
     expire_after: DurationOrNever = "720h"
-    """Age at which Joinery replaces a node, or `Never`."""
+    """Age at which Joinery replaces a node, or `Never`. Budgets do not limit how many nodes expire at once. To postpone
+    expiration during certain hours, schedule a budget of `"0"` for `Drifted`."""
     termination_grace_period: Duration | None = None
-    """How long pods may block a node's removal, such as `48h`. It counts from when the node drifts or expires, so it
-    can run out before the drain starts. For other removals, it starts with the drain. Default: no limit."""
+    """How long pods may block a node's removal, such as `48h`. Joinery then deletes them despite PodDisruptionBudgets,
+    but still keeps a node that has local data. The time starts when the node drifts or expires. For other removals, it
+    starts with the drain. Existing nodes keep their old value after an edit. Default: no limit."""
 
     RULES = (DISTINCT_TAINTS_RULE,)
 
@@ -143,7 +145,7 @@ class NodePoolSpec(SpecModel):
     disruption: Disruption = Field(
         default_factory=Disruption, json_schema_extra={"default": {"consolidateAfter": "0s"}}
     )
-    """When Joinery may remove nodes."""
+    """When its nodes may be disrupted."""
     limits: dict[str, Quantity] = Field(default_factory=dict)
     """Maximum totals for the NodePool, such as `{cpu: 100, memory: 400Gi, nodes: 10}`. At a limit, further pods stay
     pending. Joinery's cluster-wide settings `maxNodes` and `maxPricePerHour` also apply."""
@@ -183,7 +185,7 @@ class NodePoolStatus(StatusModel):
     nodes: Integer = Field(0, json_schema_extra={"format": "int64", "default": 0})
     """Number of nodes in the NodePool."""
     observed_generation: Integer | None = OBSERVED_GENERATION
-    """The `metadata.generation` that Joinery last processed; initially -1."""
+    """The `metadata.generation` that Joinery last processed, or -1."""
     node_class_observed_generation: Integer | None = Field(None, json_schema_extra={"format": "int64"})
     """The same for the EC2NodeClass."""
     conditions: Conditions = CONDITION_LIST

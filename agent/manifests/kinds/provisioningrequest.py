@@ -38,11 +38,12 @@ class ProvisioningRequestSpec(SpecModel):
     pod_sets: Annotated[tuple[PodSet, ...], Field(min_length=1, max_length=32)]
     """The job's pods, in groups of identical pods."""
     provisioning_class_name: ObjectName
-    """The class, which decides whether Joinery launches nodes."""
+    """The class. Joinery handles only `best-effort-atomic-scale-up.autoscaling.x-k8s.io` and
+    `check-capacity.autoscaling.x-k8s.io`."""
     parameters: Annotated[dict[str, Annotated[str, Field(max_length=255)]], Field(max_length=100)] = Field(
         default_factory=dict
     )
-    """Parameters, such as `ValidUntilSeconds`."""
+    """The parameters. Joinery reads only `ValidUntilSeconds`, `noRetry` and `processorInstance`."""
 
     RULES = (CrossFieldRule("spec cannot be changed; create a new request instead", cel="self == oldSelf"),)
 

@@ -315,7 +315,7 @@ def _kms_key_findings(class_name: str, spec: EC2NodeClassSpec) -> Iterator[Findi
             f"{key}"
         )
         fix = (
-            "if the key is customer managed, grant the KMS permissions in docs/operate/iam.md, Encrypted disks; "
+            "if the key is customer managed, grant the KMS permissions in docs/operate/security.md, Encrypted disks; "
             "without them, instances terminate right after launch (Client.InternalError)"
         )
         yield Finding(CHECK, "unknown", message, fix)

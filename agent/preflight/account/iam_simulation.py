@@ -57,7 +57,7 @@ def check_node_roles(context: CheckContext) -> Iterator[Finding]:
         )
     if context.settings.kms_key_id and context.node_roles:
         message = f"Joinery cannot check whether nodes may decrypt with {context.settings.kms_key_id}"
-        fix = "compare its key policy with docs/operate/iam.md: kms:Decrypt"
+        fix = "compare its key policy with docs/operate/security.md: kms:Decrypt"
         yield Finding("node-role", "unknown", message, fix)
 
 

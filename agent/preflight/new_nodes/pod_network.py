@@ -253,7 +253,7 @@ def check_vpc_addresses(context: CheckContext) -> Iterator[Finding]:
             "network connectivity even though their node is Ready"
         )
         fix = (
-            "select an AMI of your own that is prepared for this pod network; see docs/nodes/network.md, Pods "
+            "select an AMI of your own that is prepared for this pod network; see docs/nodes/your-cluster.md, Pods "
             "with VPC addresses"
         )
         yield Finding("vpc-addresses", "warn", message, fix)

@@ -44,7 +44,7 @@ def baking_proposal(snapshot: Snapshot, fleet: StatusDocument) -> list[str]:
         return []
 
     waited = f"{pluralize(fleet.waits.waited, 'pod')} waited {format_duration(fleet.waits.total_seconds)}"
-    how = "set bakeImages: true, as docs/nodes/baked-images.md describes"
+    how = "set bakeImages: true, as docs/nodes/images.md describes"
     return [
         (
             f"In the last day, {waited} for nodes. Baked images (AMIs with the packages preinstalled) shorten such "

@@ -2,9 +2,8 @@
 
 A plan is the result of one decision: the nodes to launch and to disrupt, and where each pending pod is placed.
 
-The fields are a contract (docs/reference/json-plan.md): they may be added, but never renamed or dropped. Prices are
-numbers in dollars per hour, and resource amounts are strings. A new node has no name here; others refer to its launch's
-``id``.
+The fields are a contract (docs/reference/json.md): they may be added, but never renamed or dropped. Prices are numbers
+in dollars per hour, and resource amounts are strings. A new node has no name here; others refer to its launch's ``id``.
 """
 
 from agent.model import names

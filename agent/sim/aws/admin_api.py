@@ -10,7 +10,7 @@ same port as the AWS calls, under paths that begin with ``/_``. ``subprocess_cli
 * ``POST /_prices {"on_demand": {"t3.large": "0.5"}}`` changes a price.
 * ``GET /_calls?action=CreateFleet`` lists the calls so far.
 
-Users rely on some paths too: docs/start/sandbox.md shows ``/_instances``, ``/_capacity`` and ``/_faults``.
+Users rely on some paths too: docs/reference/commands.md shows ``/_instances``, ``/_capacity`` and ``/_faults``.
 """
 
 import base64

@@ -23,7 +23,7 @@ module "cluster" {
   joinery = {
     wheel  = var.wheel
     sha256 = var.wheel_sha256
-    # These are read only at the first boot. docs/start/terraform-changes.md says how to change them later.
+    # These are read only at the first boot. docs/start/terraform.md says how to change them later.
     settings = {
       maxNodes        = 20
       maxPricePerHour = 5

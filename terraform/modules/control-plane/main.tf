@@ -144,7 +144,7 @@ resource "terraform_data" "settings_of_future_machines" {
 check "etcd_survives_a_zone" {
   assert {
     condition     = length(distinct(aws_instance.this[*].availability_zone)) == var.machines
-    error_message = "One zone holds the majority of etcd's members, so an outage of that zone stops the control plane. List three zones. Existing instances stay in their zones until you replace them; see docs/start/terraform-control-plane.md."
+    error_message = "One zone holds the majority of etcd's members, so an outage of that zone stops the control plane. List three zones. Existing instances stay in their zones until you replace them; see docs/start/terraform.md."
   }
 }
 

@@ -4,7 +4,7 @@
 #   base            the fixed workers: permanent nodes that Terraform creates
 #   node            the nodes that Joinery launches
 #
-# The policy documents are in policies/. For each action, docs/operate/iam.md says which call needs it, and what
+# The policy documents are in policies/. For each action, docs/operate/security.md says which call needs it, and what
 # happens without it.
 
 data "aws_caller_identity" "current" {}

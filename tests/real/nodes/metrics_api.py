@@ -1,4 +1,4 @@
-"""Installs the real metrics-server by the steps of docs/workloads/metrics-server.md."""
+"""Installs the real metrics-server by the steps of docs/workloads/memory.md."""
 
 from tests.real.nodes import images, metrics_server
 from tests.real.nodes.cluster import Cluster
@@ -44,6 +44,6 @@ def _replace_bought_nodes(cluster: Cluster) -> None:
 
 def _last_step() -> str:
     """Return the manual's commands, with a file in place of the address that machines cannot reach."""
-    blocks = (images.ROOT / "docs/workloads/metrics-server.md").read_text().split("```")
+    blocks = (images.ROOT / "docs/workloads/memory.md").read_text().split("```")
     [script] = [block.removeprefix("sh") for block in blocks if metrics_server.MANIFEST_URL in block]
     return script.replace(metrics_server.MANIFEST_URL, "/run/components.yaml")

@@ -1,4 +1,4 @@
-"""Builds metrics-server from its Go module, in the version that docs/workloads/metrics-server.md installs.
+"""Builds metrics-server from its Go module, in the version that docs/workloads/memory.md installs.
 
 The image has the name that the release's manifest gives it, and machines pull it from `mirror.py`.
 """

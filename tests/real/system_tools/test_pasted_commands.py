@@ -80,8 +80,7 @@ def calls_in(line: str) -> Iterator[tuple[str, ...]]:
 def test_each_program_gets_the_arguments_that_are_meant(
     screens: dict[str, list[str]], shell: str, tmp_path: Path
 ) -> None:
-    guides = ("docs/start/install.md", "docs/start/replace-workers.md", "docs/start/install-manually.md")
-    pages = (Page(ROOT / name) for name in ("README.md", *guides))
+    pages = (Page(ROOT / name) for name in ("README.md", "docs/start/install.md"))
     lines = commands_on(line for screen in screens.values() for line in screen)
     lines += (line for page in pages for block in page.blocks("sh") for line in block.splitlines())
     meant = Counter(call for line in lines for call in calls_in(line))

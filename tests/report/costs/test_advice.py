@@ -464,7 +464,7 @@ def test_manuals_example_of_suspected_data_matches_the_output():
         team.worker(name)
     team.run("cart", "worker-1", empty_dir="data", empty_dir_paths="/data")
     lines = screen_of(team.report(price=4 * MEDIUM, data_messages={"worker-2": "its disk outlives the instance"}))
-    assert Page(ROOT / "docs/start/cost.md").blocks("text")[1] in "\n".join(lines)
+    assert Page(ROOT / "docs/start/cost.md").blocks("text")[0] in "\n".join(lines)
 
 
 def test_suspected_data_is_also_shown_for_the_worker_that_remains_for_other_pods():

@@ -117,7 +117,7 @@ def _advice_for_missing_resource(
     if kind is DeviceResource.DEVICE_CLASS:
         return (
             "the DeviceClass that the pod requests is missing, or no type is known to have such devices "
-            "(docs/nodes/dra.md)"
+            "(docs/nodes/gpu.md)"
         )
     if not class_offerings.has_resource(resource_index):
         return (
