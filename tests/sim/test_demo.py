@@ -56,7 +56,7 @@ def test_demo_succeeds_and_narrates_each_step(server: Server, tmp_path: Path) ->
         "ok  0 of Joinery's instances are left",
     ):
         assert sentence in said
-    assert re.search(r"joinery drains: node \S+ (is|has been) empty", said)
+    assert re.search(r"joinery drains node \S+: it (is|has been) empty", said)
     # Which of the two happens depends on the node that may be disrupted first.
     small_nodes_go = "fit on the remaining nodes, which saves" in said and "they run on one node" in said
     largest_is_replaced = "replaced by 1 new node at $0.0520/h" in said and "they run on 3 nodes" in said

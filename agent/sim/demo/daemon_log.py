@@ -91,7 +91,7 @@ class DaemonLogFollower:
         self._blockers_by_node.pop(node_name, None)
 
         if action == "DisruptNode":
-            subject = "joinery drains" if node_name in reason else f"joinery drains node {node_name}"
-            self._terminal.say(f"{subject}: {reason}")
+            node = f"node {node_name}"
+            self._terminal.say(f"joinery drains {node}: {reason.replace(node, 'it')}")
         else:
             self._terminal.say(f"joinery: {reason}")

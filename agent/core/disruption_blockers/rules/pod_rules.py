@@ -180,8 +180,8 @@ def blocked_by_recent_move(cluster: ClusterState, candidate: Candidate) -> Disru
         if backoff := backoffs.find_active(snapshot, BackoffKind.MOVE, pod.owner_uid):
             return DisruptionBlocker(f"Pod {pod.key}", backoff.reason.message, BlockerKind.BACKOFF, backoff.until)
         if backoff := backoffs.find_active(snapshot, BackoffKind.OUT_OF_MEMORY, pod.owner_uid):
-            until = format_time(backoff.until, snapshot.now)
-            message = f"{backoff.reason.message}, so consolidation does not move that workload's pods until {until}"
+            end = format_time(backoff.until, snapshot.now)
+            message = f"{backoff.reason.message}, so consolidation does not move that workload's pods until {end}"
             return DisruptionBlocker(f"Pod {pod.key}", message, BlockerKind.RECENT_MOVE, backoff.until)
         if movable_at := movable_again_at(cluster, pod):
             recently_moved.append((movable_at, pod.key))

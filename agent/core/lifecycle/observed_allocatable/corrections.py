@@ -90,7 +90,7 @@ def _amounts_from_only_node(
     current = reports.capped_at_estimate(node.allocatable, group.estimate)
     highest_ever = reports.capped_at_estimate(highest[uid], group.estimate)
     amounts = _lowest_without_outlier([current, highest_ever], group.estimate)
-    # An existing correction keeps the node believed once it is no longer new.
+    # If its type already has a correction, an older node's report is trusted too.
     if has_just_joined(node, cluster.snapshot.now) or had_correction:
         return amounts
     return _plausible_amounts(amounts, group.estimate)
