@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from agent.core.memory_usage.nodes_without_metrics import FIRST_METRICS_TIMEOUT
 from agent.core.memory_usage.safety_margin import MIB
 from agent.core.state.failing_pods import is_stably_ready
 from agent.core.state.kubelet_evictions import memory_evictions_by_workload
@@ -48,10 +49,10 @@ def find_fixed_leaks(snapshot: Snapshot, workloads: Mapping[WorkloadKey, list[Po
         if not has_stable_pod:
             continue
 
-        if snapshot.used_memory and not any(pod.key in snapshot.used_memory for pod in pods):
-            continue  # wait for the first measurement
+        if _awaits_first_measurement(snapshot, pods):
+            continue
 
-        # In a cluster without metrics this is 0, and the deploy alone decides. Peaks never expire there, so the leak
+        # Without metrics for these pods this is 0, and the deploy alone decides. Their peaks never expire, so the leak
         # would otherwise size its workload forever.
         threshold_bytes = _LEAK_FACTOR * max(snapshot.used_memory.get(pod.key, 0) for pod in pods)
         leak_victims = [victim for victim in victims if victim.used_bytes > threshold_bytes]
@@ -65,3 +66,11 @@ def find_fixed_leaks(snapshot: Snapshot, workloads: Mapping[WorkloadKey, list[Po
         largest_victim_mib = math.ceil(max(victim.used_bytes for victim in leak_victims) / MIB)
         leak_band_by_workload[key] = range(threshold_bytes // MIB + 1, largest_victim_mib + 1)
     return leak_band_by_workload
+
+
+def _awaits_first_measurement(snapshot: Snapshot, pods: Sequence[Pod]) -> bool:
+    """Return whether the cluster has metrics, and the pods have not been Ready for long enough to be in them."""
+    if not snapshot.used_memory or any(pod.key in snapshot.used_memory for pod in pods):
+        return False
+    ready_times = (pod.ready_since for pod in pods if pod.ready)
+    return all(since is not None and snapshot.now - since < FIRST_METRICS_TIMEOUT for since in ready_times)

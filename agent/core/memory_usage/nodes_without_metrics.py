@@ -15,8 +15,8 @@ from agent.model.kubernetes import CertificateRequest, Node, Pod
 from agent.model.messages.quoting import shell_quote
 from agent.model.names import NodeName, PodKey
 
-_FIRST_METRICS_TIMEOUT: Final = timedelta(minutes=5)
-"""How long a node that has become ready may lack metrics. They take two scrapes, by default a minute apart."""
+FIRST_METRICS_TIMEOUT: Final = timedelta(minutes=5)
+"""How long a node or pod that has become ready may lack metrics. They take two scrapes, by default a minute apart."""
 _SERVING_SIGNER: Final = "kubernetes.io/kubelet-serving"
 _MAX_NODES_IN_MESSAGE: Final = 3
 
@@ -43,7 +43,7 @@ def unmeasured_nodes(nodes: Iterable[Node], pods: Iterable[Pod], measured: Colle
 
 def has_just_become_ready(node: Node, now: datetime) -> bool:
     """Return whether it is too early to expect metrics for the node."""
-    return node.ready_since is not None and now - node.ready_since < _FIRST_METRICS_TIMEOUT
+    return node.ready_since is not None and now - node.ready_since < FIRST_METRICS_TIMEOUT
 
 
 def describe_missing_metrics(node_names: Sequence[str]) -> str:

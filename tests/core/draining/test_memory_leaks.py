@@ -116,5 +116,14 @@ def test_deploy_that_follows_the_advice_clears_the_leak_permanently(successor, u
 )
 def test_peak_of_a_leak_is_kept_until_the_new_revision_is_measured_if_there_are_metrics(used_memory, is_kept):
     known = decide(leaking()).in_process_state
-    deployed = decide(leaking(name="web-v2-0", used_memory=used_memory, in_process_state=known))
+    just_stable = {"ready_since": NOW - timedelta(minutes=3)}
+    deployed = decide(leaking(name="web-v2-0", successor=just_stable, used_memory=used_memory, in_process_state=known))
     assert any(peak.used_mib == 7000 for peak in deployed.in_process_state.peak_memory.get(WEB, ())) == is_kept
+
+
+def test_peak_of_a_leak_is_dropped_after_a_deploy_on_a_node_that_never_gets_metrics():
+    known = decide(leaking()).in_process_state
+    deployed = leaking(name="web-v2-0", successor={"ready_since": NOW}, used_memory=using(api_v1_0=100))
+    for elapsed in (timedelta(minutes=10), 30 * DAY):
+        known = decide(replace(deployed, now=NOW + elapsed, in_process_state=known)).in_process_state
+    assert WEB not in known.peak_memory
