@@ -65,13 +65,18 @@ def _peak_of_workload(
     running = [pod for pod in pods if pod.node_name and not (pod.is_mirror or pod.released_from)]
     # An unmeasured pod that is sampled reads as zero, and so keeps a minority of large replicas from being the median.
     sampled = [pod for pod in running if not _lacks_metrics(snapshot, pod)]
-    if victims and not any(pod.key in snapshot.used_memory for pod in running):
-        sampled = running  # all that is known is that they have survived, so one victim must not size them all
-    replica_count = _count_replicas_with_victims(sampled, victims) if victims else len(sampled)
-    if not replica_count:
+    medians = []
+    if victims:
+        # Victims are weighed against all replicas. Unmeasured ones have survived, so one victim must not size them all.
+        readings = _reading_per_replica(snapshot, key, running, victims, cap_mib_by_pod)
+        medians.append(_median(readings, _count_replicas_with_victims(running, victims)))
+    # The zeros of unmeasured replicas must not hide what the others use.
+    if sampled and (not victims or len(sampled) < len(running)):
+        medians.append(_median(_reading_per_replica(snapshot, key, sampled, [], cap_mib_by_pod), len(sampled)))
+    if not medians:
         return None
 
-    median = _median(_reading_per_replica(snapshot, key, sampled, victims, cap_mib_by_pod), replica_count)
+    median = max(medians)
     counted_mib = int(min(mib_with_margin(median.used_bytes), median.cap_mib))
     if not counted_mib or median.used_bytes <= median.requested_bytes:
         return None

@@ -353,3 +353,11 @@ def test_unmeasured_replicas_do_not_hide_the_measured_one_after_an_eviction():
     victim = replica("web-v1-3", node=measured.node.name, eviction=EVICTED.format(900 << 10, 0), ready_since=NOW)
     plan = decide(world(measured, unmeasured, evicted_pods=(victim,), used_memory=using(web_v1_0=900)))
     assert [peak.used_mib for peak in plan.in_process_state.peak_memory.get("Deployment default/web", ())] == [900]
+
+
+def test_one_evicted_pod_does_not_size_all_replicas_if_only_its_replacement_is_measured():
+    replacement = replica("web-v1-5", meta=meta("web-v1-5", namespace="default", created_at=NOW))
+    measured, unmeasured = own(1, replacement), own(2, *(replica(f"web-v1-{n}") for n in (1, 2, 4)))
+    victim = replica("web-v1-3", node=measured.node.name, eviction=EVICTED.format(7000 << 10, 0), ready_since=NOW)
+    plan = decide(world(measured, unmeasured, evicted_pods=(victim,), used_memory=using(web_v1_5=100)))
+    assert [peak.used_mib for peak in plan.in_process_state.peak_memory["Deployment default/web"]] == [100]
