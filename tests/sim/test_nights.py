@@ -144,11 +144,15 @@ def a_backup(night: Night) -> None:
         path = api_paths.node_claims(lost["metadata"]["name"])
         night.api.merge_patch(path, {"metadata": {"finalizers": None}})
         night.api.delete(path)
+    # A daemon that runs after the restore reports the instances.
     night.sandbox.start_daemon()
+    wait_until("it is told", lambda: "must be adopted or terminated" in night.runs("status"))
+    # The page's steps: stop the daemon, list the instances, adopt them, and only then start it.
+    night.sandbox.daemon.stop()
     told = _until(lambda: night.asks("etcd was restored from a backup"), "without a NodeClaim")
     assert before <= set(told.split())
-    wait_until("it is told", lambda: "must be adopted or terminated" in night.runs("status"))
     night.runs("adopt")
+    night.sandbox.start_daemon()
     wait_until("the NodeClaims are there again", lambda: night.instances() == before)
     night.is_well(3)
 
