@@ -37,6 +37,7 @@ from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.backoffs import Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid
+from agent.core.verification.errors import REPLAN_ADVICE
 from agent.model import names
 from agent.model.actions import Action, DeleteClaim, DisruptNode
 from agent.model.inputs.in_process_state import InProcessState
@@ -215,7 +216,8 @@ def _with_failures_from_bugs(
             problem = "the plan for this pod is inconsistent"
         else:
             problem = f'an internal error occurred in the step "{bug.part}"'
-        message = f"the pod gets no node: {problem} ({bug.message}); this is a bug in Joinery, please report it"
+        detail = bug.message.removesuffix(REPLAN_ADVICE)
+        message = f"the pod gets no node: {problem} ({detail}); this is a bug in Joinery, please report it"
         reason = Reason("PlanFault", message)
         reason_by_pod |= dict.fromkeys(bug.pods, reason)
 

@@ -95,7 +95,7 @@ def _describe_failure(return_code: int, stderr: str) -> str:
     # Native code aborts when an allocation fails, and the kernel's OOM killer sends SIGKILL.
     if last_line.startswith("MemoryError") or -return_code in {signal.SIGABRT, signal.SIGKILL}:
         return (
-            "memory ran out while Joinery looked for nodes to consolidate: that process reached its limit of "
+            "memory ran out in the process that looks for nodes to consolidate: either it reached its limit of "
             f"{MEMORY_MIB} MiB, or the daemon's host or container is short of memory; check the free memory there"
         )
     if return_code < 0:

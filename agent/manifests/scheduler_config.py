@@ -154,8 +154,8 @@ def config_path(pod: Mapping[str, Any]) -> str | None:
             relative_path = container_path.relative_to(mount.mount_path)
             return str(PurePosixPath(str(host_path), mount.sub_path, relative_path))
     raise SchedulerConfigError(
-        f"Joinery cannot find the file of --config={flag_value} on the host, because it is not on a hostPath volume; "
-        "mount it into the kube-scheduler pod from a hostPath volume"
+        f"Joinery cannot find kube-scheduler's configuration file (--config={flag_value}) on the host, because it is "
+        "not on a hostPath volume; mount it into the kube-scheduler pod from a hostPath volume"
     )
 
 

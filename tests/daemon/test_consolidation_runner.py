@@ -51,7 +51,7 @@ def test_a_process_that_needs_too_much_memory_ends_and_says_so() -> None:
     done = subprocess.run([sys.executable, "-c", code], input=large, capture_output=True, cwd=SOURCE, check=False)
     assert (
         _describe_failure(done.returncode, done.stderr.decode())
-        == "memory ran out while Joinery looked for nodes to consolidate: that process reached its limit of 512 MiB, "
+        == "memory ran out in the process that looks for nodes to consolidate: either it reached its limit of 512 MiB, "
         "or the daemon's host or container is short of memory; check the free memory there"
     )
 

@@ -4,6 +4,9 @@ from collections.abc import Iterable
 
 from agent.model.names import PodKey
 
+REPLAN_ADVICE = "; Joinery will plan again, so report a bug only if this repeats"
+"""The end of the message about a discarded plan."""
+
 
 class PlanInvalid(AssertionError):  # noqa: N818 - it is the plan that is invalid
     """Raised when a plan fails a check, such as when it puts a pod on a node that is too small.

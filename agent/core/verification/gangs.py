@@ -10,7 +10,7 @@ from typing import Final
 from agent.core.scheduling.gangs import Gang, running_gangs
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.cluster import ClusterState
-from agent.core.verification.errors import PlanInvalid
+from agent.core.verification.errors import REPLAN_ADVICE, PlanInvalid
 from agent.model.names import PodKey
 
 _DELAY_CODES: Final = frozenset({"LaunchRate", "ProtectedMode"})
@@ -43,8 +43,8 @@ def check_gangs_can_start(gangs: Iterable[Gang], result: SchedulingResult) -> No
         schedulable_count = gang.count_placed(placed_or_delayed)
         if schedulable_count < gang.needed:
             message = (
-                f"Joinery rejected its own plan: pod group {gang.name} needs {gang.needed} pods to start together, but "
-                f"the planned nodes have room for only {schedulable_count}"
+                f"Joinery discarded a plan: pod group {gang.name} needs {gang.needed} pods to start together, but "
+                f"the planned nodes have room for only {schedulable_count}{REPLAN_ADVICE}"
             )
             raise PlanInvalid(message, gang.pods)
 
@@ -59,6 +59,6 @@ def check_gangs_not_split(cluster: ClusterState, removed_nodes: Collection[str])
         removed_count = sum(name in removed_nodes for name in node_names)
         if 0 < removed_count < len(node_names):
             raise PlanInvalid(
-                f"Joinery rejected its own plan: consolidation would remove {removed_count} of the {len(node_names)} "
-                f"nodes of pod group {gang_name}, whose pods can only run together"
+                f"Joinery discarded a plan: consolidation would remove {removed_count} of the {len(node_names)} "
+                f"nodes of pod group {gang_name}, whose pods can only run together{REPLAN_ADVICE}"
             )

@@ -24,7 +24,7 @@ from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.node_affinity import required_node_alternatives
 from agent.core.scheduling.offerings import is_exhausted
 from agent.core.scheduling.taints import first_untolerated_taint
-from agent.core.verification.errors import PlanInvalid
+from agent.core.verification.errors import REPLAN_ADVICE, PlanInvalid
 from agent.core.verification.new_node_model import (
     DaemonSetDemand,
     NewNodeModel,
@@ -85,16 +85,16 @@ class _NewNode:
         total_requests = Resources.total(map(requests_with_pod_slot, pods))
         if not total_requests.fits_in(self._guaranteed_capacity):
             raise PlanInvalid(
-                f"Joinery rejected its own plan: the pods for a new node of NodePool {launch.draft.pool} do not fit on "
-                "at least one of the instance types that EC2 may choose"
+                f"Joinery discarded a plan: the pods for a new node of NodePool {launch.draft.pool} do not fit on "
+                f"at least one of the instance types that EC2 may choose{REPLAN_ADVICE}"
             )
 
 
 def _check_taints(launch: Launch, pod: Pod) -> None:
     if (taint := first_untolerated_taint(pod.tolerations, launch.draft.taints)) is not None:
         raise PlanInvalid(
-            f"Joinery rejected its own plan: a new node of NodePool {launch.draft.pool} would have the taint "
-            f"{taint.key}, which pod {pod.key} does not tolerate"
+            f"Joinery discarded a plan: a new node of NodePool {launch.draft.pool} would have the taint "
+            f"{taint.key}, which pod {pod.key} does not tolerate{REPLAN_ADVICE}"
         )
 
 
@@ -107,8 +107,8 @@ def _check_labels(launch: Launch, model: NewNodeModel, pod: Pod) -> None:
     for type_name in launch.instance_types:
         if not meets(model.possible_labels(type_name), alternatives):
             raise PlanInvalid(
-                f"Joinery rejected its own plan: a new node of NodePool {launch.draft.pool} could be a {type_name}, "
-                f"whose labels may not meet the requirements of pod {pod.key}"
+                f"Joinery discarded a plan: a new node of NodePool {launch.draft.pool} could be a {type_name}, "
+                f"whose labels may not meet the requirements of pod {pod.key}{REPLAN_ADVICE}"
             )
 
 
@@ -124,8 +124,9 @@ class _OfferingChecker:
         is_launchable = (model, planned) in self._launchable or self._is_launchable(model, planned)
         if not is_launchable or launch.instance_type not in launch.instance_types:
             raise PlanInvalid(
-                f"Joinery rejected its own plan: a new node of NodePool {launch.draft.pool} cannot be launched as "
+                f"Joinery discarded a plan: a new node of NodePool {launch.draft.pool} cannot be launched as "
                 f"planned ({launch.instance_type}, {launch.capacity_type}, {launch.zone}) at the expected price"
+                f"{REPLAN_ADVICE}"
             )
         self._launchable.add((model, planned))
 
@@ -148,8 +149,8 @@ def _guaranteed_capacity(launch: Launch, model: NewNodeModel) -> Resources:
         capacity = model.capacity_after_daemonsets(type_name)
         if capacity is None:
             raise PlanInvalid(
-                f"Joinery rejected its own plan: a new node of NodePool {launch.draft.pool} lists the instance type "
-                f"{type_name}, which is not offered as that node requires"
+                f"Joinery discarded a plan: a new node of NodePool {launch.draft.pool} lists the instance type "
+                f"{type_name}, which is not offered as that node requires{REPLAN_ADVICE}"
             )
         capacities.append(capacity)
     return smallest_amounts(capacities)

@@ -17,7 +17,7 @@ from agent.core.scheduling.offerings import is_offering_allowed
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.core.scheduling.requirements import Requirements
 from agent.core.state.cluster import ClusterState
-from agent.core.verification.errors import PlanInvalid
+from agent.core.verification.errors import REPLAN_ADVICE, PlanInvalid
 from agent.model.actions import Launch
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName, PodKey
@@ -149,5 +149,9 @@ def _highest_price(cluster: ClusterState, launch: Launch) -> int:
             if is_offering_allowed(requirements, offering):
                 prices.append(offering.price_nano_usd)
     if not prices:
-        raise PlanInvalid(f"a replacement node of NodePool {launch.draft.pool} has no instance type left", launch.pods)
+        message = (
+            "Joinery discarded a plan: none of the instance types chosen for a replacement node of NodePool "
+            f"{launch.draft.pool} is offered with the zone and capacity type that it needs{REPLAN_ADVICE}"
+        )
+        raise PlanInvalid(message, launch.pods)
     return max(prices)

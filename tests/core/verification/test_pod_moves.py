@@ -45,5 +45,5 @@ def test_replacement_must_be_cheaper_whichever_offering_ec2_picks() -> None:
     draft = msgspec.structs.replace(launch.draft, requirements=anywhere)
     with pytest.raises(PlanInvalid, match=r"they cost \$0.4500/h, and their replacements could cost \$0.9000/h"):
         check_replacements_cheaper(cluster, 450_000_000, [msgspec.structs.replace(launch, draft=draft)])
-    with pytest.raises(PlanInvalid, match="node of NodePool workers has no instance type left"):
+    with pytest.raises(PlanInvalid, match=r"none of the instance types .* node of NodePool workers is offered"):
         check_replacements_cheaper(cluster, 450_000_000, [msgspec.structs.replace(launch, instance_types=())])
