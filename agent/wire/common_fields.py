@@ -155,7 +155,10 @@ class WireRequirement(msgspec.Struct, gc=False, rename="camel"):
         """Convert the requirement to its model. Raises ``WireDecodeError`` for an unknown operator."""
         operator = _OPERATORS.get(self.operator or "")
         if operator is None:
-            raise WireDecodeError(f"the requirement on {self.key} has the unknown operator {self.operator}")
+            raise WireDecodeError(
+                f"the requirement on label {self.key} has the unknown operator {self.operator}; use a valid one, "
+                "such as In, NotIn, Exists or DoesNotExist"
+            )
         return Requirement(self.key or "", operator, self.values or (), self.min_values)
 
 

@@ -165,7 +165,9 @@ def test_missing_service_account_error_says_to_run_install(
 ) -> None:
     del server.objects[ACCOUNT]
 
-    with pytest.raises(IdentityError, match="no ServiceAccount joinery-system/joinery; first run: `joinery install`"):
+    with pytest.raises(
+        IdentityError, match="no ServiceAccount joinery-system/joinery; to create it: `joinery install`"
+    ):
         ensure_credential(admin, target, NOW)
 
 

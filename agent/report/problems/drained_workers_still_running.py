@@ -99,7 +99,11 @@ def _retained_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices:
     cost = _describe_monthly_cost(nodes, prices)
     verb = _singular_or_plural(nodes, "is", "are")
     title = f"{pluralize(len(nodes), 'drained instance')} {verb} retained for rollback, {cost}"
-    message = f"{title}; you can still undo the drain of {_describe_nodes(nodes)}; {_termination_advice(nodes)}"
+    message = (
+        f"{title}; Joinery has drained {_describe_nodes(nodes)}, but leaves termination to you; "
+        f"{_termination_advice(nodes)}; to put {_covered_by_command(nodes)} back into service instead: "
+        f"`joinery replace --undo {shell_quote(*_names_for_command(nodes))}`"
+    )
     return Problem("Cluster", snapshot.cluster.name, "MachinesKept", message, title, handled=True)
 
 
@@ -107,11 +111,10 @@ def _stopped_workers_problem(snapshot: Snapshot, nodes: Sequence[Node], prices: 
     verb = _singular_or_plural(nodes, "seems", "seem")
     title = f"{pluralize(len(nodes), 'drained instance')} {verb} to be stopped or terminated"
     has_price = any(prices[node.name] for node in nodes)
-    cost_caveat = "; Joinery's cost reports include an instance until its Node object is deleted" if has_price else ""
-    they_are = _singular_or_plural(nodes, "it is", "they are")
+    cost_effect = " and from Joinery's cost reports" if has_price else ""
     message = (
-        f"{title}; this affects {_describe_nodes(nodes)}; if an instance is only stopped, you still pay for its "
-        f"disks{cost_caveat}; once {they_are} terminated, remove what is left in Kubernetes: `kubectl delete node "
+        f"{title}; check {_describe_nodes(nodes)} in EC2, and terminate any stopped instance, because its disks still "
+        f"cost money; then, to remove {_covered_by_command(nodes)} from the cluster{cost_effect}: `kubectl delete node "
         f"{shell_quote(*_names_for_command(nodes))}`"
     )
     return Problem("Cluster", snapshot.cluster.name, "MachinesOff", message, title, handled=True)
@@ -140,13 +143,16 @@ def _describe_monthly_cost(nodes: Sequence[Node], prices: _HourlyPrices) -> str:
 
 
 def _termination_advice(nodes: Sequence[Node]) -> str:
-    covered = _singular_or_plural(nodes, "it", "them")
-    if len(nodes) > MAX_NODES_IN_COMMAND:
-        covered = f"the first {MAX_NODES_IN_COMMAND}"
     return (
-        f"to print the commands that terminate {covered}, run the replace command again: `joinery replace "
-        f"{shell_quote(*_names_for_command(nodes))}`"
+        f"to print the commands that terminate {_covered_by_command(nodes)} (this does not run them): "
+        f"`joinery replace {shell_quote(*_names_for_command(nodes))}`"
     )
+
+
+def _covered_by_command(nodes: Sequence[Node]) -> str:
+    if len(nodes) > MAX_NODES_IN_COMMAND:
+        return f"the first {MAX_NODES_IN_COMMAND}"
+    return _singular_or_plural(nodes, "it", "them")
 
 
 def _describe_nodes(nodes: Sequence[Node]) -> str:

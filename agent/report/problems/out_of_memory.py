@@ -206,20 +206,21 @@ def _request_advice(culprit: _PodMemory, recommendation: LowRequest | None) -> s
 
 def _leak_advice(culprit: _PodMemory, prices: Mapping[ClaimName, float]) -> str:
     """Return a description of a memory leak, its cost and its fix. No request is advised, as none would be enough."""
+    advice = (
+        f"{culprit.workload} keeps outgrowing its nodes (one pod used {culprit.used_bytes // MIB}Mi), so roll it back "
+        "or set a memory limit, and a request too if it needs that much"
+    )
+    if not prices:
+        return advice
     per_hour = sum(prices.values())
     nodes = pluralize(len(prices), "launched node")
-    if not prices:
-        cost = "no node is currently launched for this workload"
-    elif not per_hour:
+    if not per_hour:
         cost = f"the workload now has {nodes}, at an unknown price"
     else:
         more_than = "" if all(prices.values()) else "more than "
         per_month = per_hour * HOURS_PER_MONTH
         cost = f"the workload now costs {more_than}{usd(per_hour)} an hour, or ${per_month:,.0f} a month, for {nodes}"
-    return (
-        f"{culprit.workload} keeps outgrowing its nodes (one pod used {culprit.used_bytes // MIB}Mi), so roll it back "
-        f"or set a memory limit, and a request too if it needs that much; {cost}"
-    )
+    return f"{advice}; {cost}"
 
 
 def _prices_of_nodes_for_leak(cluster: ClusterState, plan: Plan, workload: str) -> dict[ClaimName, float]:
