@@ -100,10 +100,8 @@ def find_stalled_daemon_problem(daemon: DaemonStatus) -> Problem | None:
     if daemon.stuck:
         code = "LoopStuck"
         title = f"the daemon is stuck: {daemon.stuck}"
-        consequence = (
-            "one of its internal tasks has stopped making progress, so the daemon is about to exit, and systemd "
-            "restarts it if it runs as a service"
-        )
+        cause = "that is one of the daemon's own background tasks, so " if daemon.stuck.startswith("the job ") else ""
+        consequence = f"{cause}the daemon is about to exit, and systemd restarts it if it runs as a service"
     elif daemon.cycle_age_seconds > STUCK_SECONDS:
         code = "LoopStuck"
         title = f"the daemon has not finished a cycle for {daemon.cycle_age_seconds:.0f} s"

@@ -156,7 +156,7 @@ class WireRequirement(msgspec.Struct, gc=False, rename="camel"):
         operator = _OPERATORS.get(self.operator or "")
         if operator is None:
             raise WireDecodeError(
-                f"the requirement on label {self.key} has the unknown operator {self.operator}; use a valid one, "
+                f"the requirement with key {self.key} has the unknown operator {self.operator}; use a valid one, "
                 "such as In, NotIn, Exists or DoesNotExist"
             )
         return Requirement(self.key or "", operator, self.values or (), self.min_values)
