@@ -76,7 +76,7 @@ def credential_renewal_problem(error: str) -> Problem:
     """Return the problem that the daemon failed to replace its own token for the API server."""
     title = "the daemon cannot renew its credential"
     message = (
-        f"{title}, a ServiceAccount token, and loses access to the API server when that expires. The last attempt "
+        f"{title}; it loses access to the API server when its ServiceAccount token expires. The last attempt "
         f"failed with: {error}; to check the daemon's access: `joinery check`"
     )
     return Problem("Daemon", "credential", "CredentialNotRenewed", message, title=title)
