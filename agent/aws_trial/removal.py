@@ -42,13 +42,16 @@ class TrialTeardown:
             for seconds in pauses_seconds:
                 if not leftovers:
                     break
-                self._report.progress(f"trying again in {seconds} s; left: {', '.join(leftovers)}")
+                self._report.progress(f"trying again in {seconds} s; still to delete: {', '.join(leftovers)}")
                 time.sleep(seconds)
                 leftovers = self._remove_once()
         except NoCredentials as error:
             raise TrialError(f"cannot check which resources remain, because {describe(error)}") from error
         if leftovers:
-            raise TrialError(f"left: {', '.join(leftovers)}")
+            raise TrialError(
+                f"these AWS resources of the trial may still exist and cost money: {', '.join(leftovers)}; "
+                "fix the cause, such as a missing IAM permission, and run the removal again"
+            )
 
         # Only now, because another attempt would need Terraform's state.
         self._terraform.delete_files()
@@ -115,4 +118,4 @@ def _describe_leftovers(kind_name: str, list_ids: Callable[[], list[str]]) -> li
     try:
         return [f"{kind_name} {resource_id}" for resource_id in list_ids()]
     except AwsError as error:
-        return [f"any {kind_name}, which could not be listed ({error.code})"]
+        return [f"every {kind_name} (the AWS request to list them failed with {error.code})"]

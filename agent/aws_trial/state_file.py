@@ -50,7 +50,11 @@ def load_trial(directory: Path) -> TrialState:
         content = (directory / STATE_FILE).read_bytes()
         return msgspec.json.decode(content, type=_TerraformVariables).trial
     except (OSError, msgspec.DecodeError) as error:
-        raise TrialError(f"{directory} is not the directory of a trial: {error}") from error
+        problem = f"cannot be read ({error.strerror})" if isinstance(error, OSError) else "does not describe a trial"
+        raise TrialError(
+            f"{directory} is not the directory of a trial (a test cluster from `make aws-trial`), because its file "
+            f"{STATE_FILE} {problem}; use the directory that the trial printed in its removal command"
+        ) from error
 
 
 def removal_command(directory: Path) -> str:

@@ -53,8 +53,10 @@ def _require_no_control_plane(session: AwsSession, cluster: str, cluster_descrip
         return
     delete_pools = kubectl("delete", "nodepools.karpenter.sh", "--all", destroys="the NodePools")
     raise TrialError(
-        f"{cluster_description} still has a control plane, which would launch new nodes. To remove Joinery's nodes, "
-        f"run on {running_ids[0]}: {delete_pools}, and then: {delete_node_command('nodes', '-l', names.NODEPOOL)}"
+        f"nothing was terminated, because {cluster_description} still has a control plane, where Joinery would launch "
+        f"replacements. To remove Joinery's nodes, log in to the control plane instance {running_ids[0]} and run: "
+        f"{delete_pools}. Then terminate the worker instances that Joinery launched: "
+        f"{delete_node_command('nodes', '-l', names.NODEPOOL)}"
     )
 
 

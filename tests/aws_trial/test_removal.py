@@ -119,7 +119,10 @@ def test_disk_of_abandoned_node_is_reported_and_not_deleted(world):
 
 @pytest.mark.parametrize(
     ("action", "sentence"),
-    [("ReleaseAddress", "left: address eipalloc-"), ("DescribeAddresses", "any address, which could not be listed")],
+    [
+        ("ReleaseAddress", "cost money: address eipalloc-"),
+        ("DescribeAddresses", r"every address \(the AWS request to list them failed"),
+    ],
 )
 def test_resources_that_cannot_be_deleted_or_listed_are_reported(world, tmp_path, action, sentence):
     world.session.client("ec2").allocate_address(TagSpecifications=tagged("elastic-ip"))

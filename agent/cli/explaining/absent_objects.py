@@ -54,12 +54,13 @@ def absence_error(
     known_names = sorted({*absent.existing_names, *recorded_names})
     message = f"there is no {absent.kind} {absent.name}{_did_you_mean(absent.name, known_names)}"
     if history is not None:
-        message += (
-            f", and Joinery's history has no events for it; the history starts at {history.since:%Y-%m-%d %H:%M} UTC"
-        )
+        extent = f"starts at {history.since:%Y-%m-%d %H:%M:%S} UTC"
         if gaps := history.gaps():
             earlier_gaps = f"has {pluralize(len(gaps) - 1, 'earlier gap')} and " if len(gaps) > 1 else ""
-            message += f", but {earlier_gaps}{describe_gap(gaps[-1])}"
+            # A start that is also the start of the gap would read as a contradiction.
+            start = f"{extent}, but " if gaps[-1].began > history.since else ""
+            extent = f"{start}{earlier_gaps}{describe_gap(gaps[-1])}"
+        message += f", and Joinery's history has no events for it; the history {extent}"
     if is_bare_name:
         message += f"; for another kind, write {TARGET_FORMS}"
     return click.ClickException(message)

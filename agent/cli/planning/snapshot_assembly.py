@@ -120,10 +120,11 @@ def try_read_aws(
         with KubeApi.from_kubeconfig(find_admin_kubeconfig(plan_input.kubeconfig)) as api:
             aws = read_aws(api, settings, parsed.classes)
     except (AwsError, KubeError) as error:
+        failed_step = "reading from the Kubernetes API server failed: " if isinstance(error, KubeError) else ""
         return None, [
             (
-                f"your EC2 instances and the current prices in {settings.region} could not be read, because "
-                f"{short_reason(error)}"
+                f"this command continues without your EC2 instances and the current prices in {settings.region}, "
+                f"which could not be read, because {failed_step}{short_reason(error)}"
             )
         ]
 

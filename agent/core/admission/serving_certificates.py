@@ -83,7 +83,7 @@ def notices(cluster: ClusterState) -> tuple[Notice, ...]:
         age = snapshot.now - (request.meta.created_at or snapshot.now)
         if failed_review and _WARN_AFTER <= age <= _ABANDONED_AFTER:
             if _why_malformed(request):
-                advice = "check which program on the node sent the request, because a standard kubelet would not"
+                advice = "a standard kubelet sends no such request, so check which program on the node sent it"
             else:
                 advice = "check whether the node's userData sets a host name or a --node-ip that EC2 did not assign"
             impact = "without a valid certificate, kubectl logs fails on that node"

@@ -126,7 +126,10 @@ def _describe_run_once_pods(cluster: ClusterState, candidate: Candidate, reason:
     if not candidate.must_finish_pods:
         for pod in cluster.pods_by_node.get(candidate.node.name, ()):
             if never_started(cluster.snapshot, pod):
-                return f"; pod {pod.key} has never started ({pod.waiting or 'Pending'})"
+                return (
+                    f"; Joinery can remove the node despite pod {pod.key}, because that pod has never started "
+                    f"({pod.waiting or 'Pending'})"
+                )
         return ""
 
     first_pod = min(pod.key for pod in candidate.must_finish_pods)

@@ -58,7 +58,10 @@ def _note_for(reason: str, documents: list[YamlDocument]) -> ManifestNote:
     source = sources.pop() if len(sources) == 1 else ""
 
     explanation = _describe_reason(reason, object_count=len(documents), kind_count=len(count_by_kind))
-    return ManifestNote(source, kinds, "", "", f"{pluralize(len(documents), 'object')} ignored: {explanation}")
+    objects = pluralize(len(documents), "object")
+    if source == "-":  # "Pods in standard input" would not read as the name of a kind
+        return ManifestNote("", "", "", "", f"ignored {objects} of kind {kinds} in standard input: {explanation}")
+    return ManifestNote(source, kinds, "", "", f"{objects} ignored: {explanation}")
 
 
 def _describe_reason(reason: str, *, object_count: int, kind_count: int) -> str:

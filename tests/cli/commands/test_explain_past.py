@@ -97,7 +97,7 @@ def test_a_node_is_found_by_each_of_its_names(explain, name):
 def test_name_without_kind_or_namespace_suggests_deleted_pod(explain):
     assert "(did you mean pod/shop/cart-a?)" in explain("cart-a", status=1)
     assert "(did you mean shop/cart-a?)" in explain("pod/cart-a", status=1)
-    assert "the history starts at 2026-11-25 12:00 UTC" in explain("job/never", status=1)
+    assert "the history starts at 2026-11-25 12:00:00 UTC" in explain("job/never", status=1)
 
 
 def test_history_is_shown_even_if_current_state_cannot_be_read(explain, tmp_path):
@@ -143,9 +143,17 @@ def record_of(tmp_path, *entries):
 def test_each_gap_in_the_record_is_named(explain, tmp_path, entries, sentence):
     record = record_of(tmp_path, *entries)
     assert f"The history {sentence}" in " ".join(explain("pod/shop/cart-c", record=record).split())
-    assert f"UTC, but {sentence}" in " ".join(explain("pod/shop/gone", record=record, status=1).split())
+    assert f"no events for it; the history {sentence}" in " ".join(
+        explain("pod/shop/gone", record=record, status=1).split()
+    )
     [gap] = json.loads(explain("pod/shop/cart-c", "-o", "json", record=record))["recordGaps"]
     assert gap["began"] == f"{entries[0].at:%Y-%m-%dT%H:%M:%SZ}"
+
+
+def test_start_of_history_is_named_if_it_precedes_the_gap(explain, tmp_path):
+    record = record_of(tmp_path, HistoryLine(at(-10)), HistoryLine(at(-5)), HistoryLine(NOW, down_since=at(-5)))
+    text = " ".join(explain("pod/shop/gone", record=record, status=1).split())
+    assert "starts at 2026-11-25 11:59:50 UTC, but has a gap from 2026-11-25 11:59:55" in text
 
 
 def test_many_gaps_are_summarized_and_do_not_hide_events(explain, tmp_path):

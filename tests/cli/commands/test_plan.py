@@ -321,7 +321,7 @@ def test_misspelled_kind_or_wrong_api_group_gets_specific_note(version: str, kin
     done = run("-f", "-", stdin=f"apiVersion: {version}\nkind: {kind}\nmetadata: {{name: a}}")
     assert (done.exit_code, done.stderr.splitlines()[0]) == (
         0,
-        f"note: {kind} in standard input: 1 object ignored: {why}",
+        f"note: ignored 1 object of kind {kind} in standard input: {why}",
     )
 
 
