@@ -258,10 +258,15 @@ def check_cloud_provider(context: CheckContext) -> Iterator[Finding]:
     Joinery copies that tag, ``kubernetes.io/cluster/NAME``, from the cluster's existing instances.
     """
     check = "cloud-provider"
-    naming = f"nodes are named by their {context.settings.node_name}"
+    name_source = "EC2 instance ID" if context.settings.node_name == "instance-id" else "private DNS name"
+    naming = f"new nodes are named after their {name_source}"
     cluster_tags = find_cluster_tag(context.workers)  # has at most one entry
     tag = "".join(f"{key}={value}" for key, value in cluster_tags.items())
-    controller_state = "the AWS cloud controller manager is running" if context.facts.cloud_provider else "none"
+    controller_state = (
+        "the AWS cloud controller manager is running"
+        if context.facts.cloud_provider
+        else "no AWS cloud controller manager was found, and Joinery does not need one"
+    )
 
     if tag:
         # EC2 allows 50 tags on an instance. A class with more than this leaves none for the cluster's tag.

@@ -79,8 +79,7 @@ def check_single_replicas(context: CheckContext) -> Iterator[Finding]:
         yield Finding(
             REPLICAS,
             "ok",
-            "of the workloads that can run on Joinery's nodes, none is known to take a Service down or lose data when "
-            "it is evicted",
+            "found no workload for Joinery's nodes whose eviction would cause Service downtime or data loss",
         )
     yield from _consolidation_notes(assessments)
 
@@ -117,11 +116,11 @@ def _consolidation_notes(assessments: list[WorkloadAssessment]) -> Iterator[Find
     short_parts = []
     if without_probe := workloads_with(DowntimeCause.NO_PROBE):
         workloads = format_name_list(without_probe)
-        parts.append(f"consolidation skips single-replica workloads that have no readiness probe: {workloads}")
+        parts.append(f"consolidation does not move {workloads} (one replica and no readiness probe)")
         short_parts.append(f"without a readiness probe, consolidation does not evict {workloads}")
     if without_service := workloads_with(DowntimeCause.NO_SERVICE):
         workloads = format_name_list(without_service)
-        parts.append(f"consolidation may restart single-replica workloads that have no Service in use: {workloads}")
+        parts.append(f"consolidation may restart {workloads} (one replica, but no Service in use depends on it)")
         short_parts.append(f"consolidation may restart {workloads}")
     if parts:
         message = "; ".join(parts)

@@ -168,7 +168,10 @@ def check_baking_permissions(context: CheckContext) -> Iterator[Finding]:
         yield NoteFinding("baking", "ok", f"EC2NodeClass {name}: {condition.message}", brief=summary)
     if not not_baked:
         baked_count = sum(condition.status == "True" for _, condition in conditions)
-        message = f"baked images are in use for {baked_count} of {len(context.classes)} EC2NodeClasses"
+        message = (
+            f"{baked_count} of {len(context.classes)} EC2NodeClasses use an AMI that Joinery prebuilt so that nodes "
+            "start faster"
+        )
         yield Finding("baking", "ok", message)
 
 

@@ -64,7 +64,11 @@ def check_taints(context: CheckContext) -> Iterator[Finding]:
         fix = advise_editing_manifest("NodePool", record.pool)
         yield Finding("taints", "warn", f"{record.pool}: {record.reason}", fix)
     if not current_records:
-        yield Finding("taints", "ok", "no undeclared taints are known to recur on new nodes")
+        message = (
+            "Joinery knows of no taint that keeps appearing on new nodes and is missing from their NodePool's taints "
+            "and startupTaints"
+        )
+        yield Finding("taints", "ok", message)
 
 
 def check_daemonset_tolerations(context: CheckContext) -> Iterator[Finding]:
@@ -99,9 +103,9 @@ def check_default_spread(context: CheckContext) -> Iterator[Finding]:
             "topologySpreadConstraints, and may launch nodes that pods cannot use"
         )
         fix = (
-            f"if the file is on another host, copy its defaultConstraints to {SPREAD_SETTING_NAME} in Joinery's "
-            "settings file; in either case, restart Joinery's daemon, which reads both files when it starts: "
-            "`systemctl restart joinery`"
+            "if kube-scheduler's file is on the same host as Joinery's daemon, the daemon reads it at startup; if not, "
+            f"first copy its defaultConstraints to {SPREAD_SETTING_NAME} in Joinery's settings file; to restart the "
+            "daemon: `systemctl restart joinery`"
         )
         yield Finding("scheduler", "warn", message, fix)
     else:

@@ -37,9 +37,9 @@ def check_admission(context: CheckContext) -> Iterator[Finding]:
         )
     elif mode == "verified":
         message = (
-            "only this cluster's running instances can join (admission: verified); to also keep a stolen join token "
-            "from being used to pose as one that is still booting, set admission: attested, which verifies each "
-            "instance through AWS STS"
+            "only this cluster's running instances can join (setting admission: verified); someone with a stolen join "
+            "token could still impersonate an instance that is booting; to verify each instance's identity through "
+            "AWS STS, set admission: attested in Joinery's settings"
         )
         yield Finding(CHECK, "ok", message)
     else:

@@ -29,8 +29,14 @@ def check_workers(context: CheckContext) -> Iterator[Finding]:
         yield Finding(
             "workers", "unknown", message, "make sure that the region setting matches the region of your instances"
         )
+    elif context.workers:
+        nodes = pluralize(len(context.workers), "node")
+        message = f"other checks compare your EC2NodeClasses with the {nodes} that Joinery did not launch"
+        yield Finding("workers", "ok", message)
     else:
-        message = f"EC2NodeClasses are compared with {pluralize(len(context.workers), 'fixed node')}"
+        message = (
+            "the cluster has no nodes outside Joinery's NodePools, so there are none to compare EC2NodeClasses with"
+        )
         yield Finding("workers", "ok", message)
     yield from _check_ssh_keys(context)
 

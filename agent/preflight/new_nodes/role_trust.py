@@ -26,7 +26,11 @@ def check_trust_policies(context: CheckContext) -> Iterator[Finding]:
     check = "node-trust"
     profiles = _worker_instance_profiles(context)
     if not profiles:
-        yield Finding(check, "unknown", "no EC2NodeClass has an instance profile; see nodeclass")
+        message = (
+            "could not check who may assume the nodes' IAM role, because no EC2NodeClass has an instance profile; "
+            'see the result of the "nodeclass" check'
+        )
+        yield Finding(check, "unknown", message)
     for profile in sorted(profiles):
         try:
             with translate_errors("iam:GetInstanceProfile"):

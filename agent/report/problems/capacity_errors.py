@@ -86,7 +86,7 @@ def _unavailable_offering_problem(error: CapacityError) -> Problem:
         location = f"in placement group {error.placement_group}"
     offering = " ".join(part for part in (error.capacity_type, error.instance_type, error.zone, location) if part)
 
-    cause = _EC2_ERROR_TEXTS.get(error.code, "EC2 has no capacity for {}").format(offering)
+    cause = _EC2_ERROR_TEXTS.get(error.code, "EC2 has no capacity for {}").format(offering or "the requested instances")
     message = f"{cause}; the next attempt is after {error.until:%H:%M} UTC"
     title = f"EC2 cannot launch {offering}"
     # Joinery uses other offerings meanwhile. But only the user can create the service-linked role for spot.

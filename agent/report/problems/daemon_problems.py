@@ -26,8 +26,8 @@ def lease_unreadable_problem(host: str, error: str) -> Problem:
     """Return the problem that a host cannot read the Lease, and so cannot tell whether there is a leader."""
     title = f"{host} cannot tell whether there is a leader"
     message = (
-        f"{title}; Joinery on host {host} cannot read its leader-election Lease from the API server: {error}; to see "
-        "whether the daemon runs on that host: `systemctl status joinery`; to test its access: `joinery check`"
+        f"Joinery on host {host} cannot read its leader-election Lease from the API server: {error}; to test its "
+        "access, run this on that host: `joinery check`"
     )
     return Problem("Lease", "joinery", "LeaseUnreadable", message, title=title, topic=DAEMON_DOWN)
 

@@ -37,7 +37,7 @@ class SuggestedEdit(StrEnum):
 
     # To save its data, or to accept a loss of data or downtime
     MARK_DISPOSABLE = "if losing its data is acceptable, mark it as disposable"
-    COPY_OR_MARK_DISPOSABLE = f"copy its data to a network volume or, {MARK_DISPOSABLE}"
+    COPY_OR_MARK_DISPOSABLE = f"copy its data to a network volume (or, {MARK_DISPOSABLE})"
     ALLOW_DOWNTIME = (
         "if every single-replica workload in its NodePool can tolerate downtime and the loss of data outside "
         f'persistent volumes, annotate the NodePool {names.ALLOW_DOWNTIME}: "true"'
@@ -55,7 +55,7 @@ class SuggestedEdit(StrEnum):
         f'{names.SAFE_TO_EVICT}: "true"'
     )
     MARK_SAFE_TO_EVICT = f'if it may be lost, annotate it {names.SAFE_TO_EVICT}: "true"'
-    ADD_CONTROLLER = f"let a Deployment create it or, {MARK_SAFE_TO_EVICT}"
+    ADD_CONTROLLER = f"let a Deployment create it (or, {MARK_SAFE_TO_EVICT})"
 
     # To make a PodDisruptionBudget allow an eviction
     MAKE_PODS_READY = "make sure that all pods of its PodDisruptionBudget exist and are ready"
@@ -102,4 +102,4 @@ def _format_fix(edits: SuggestedFix) -> str:
         return edits[0].value
     quantifier = "both" if len(edits) == 2 else "all"  # noqa: PLR2004
     numbered_edits = ", and ".join(f"({number}) {edit}" for number, edit in enumerate(edits, start=1))
-    return f"do {quantifier} of the following: {numbered_edits}"
+    return f"make {quantifier} of these changes: {numbered_edits}"
