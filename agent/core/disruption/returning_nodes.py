@@ -128,7 +128,7 @@ def _is_pool_recreated(claim: NodeClaim, pool: NodePool) -> bool:
 
 def _describe(cause: _Cause, pool: NodePool) -> str:
     if cause is _Cause.POOL_RECREATED:
-        return f"its deleted NodePool {pool.name} has been recreated"
+        return f"NodePool {pool.name}, which was deleted, now exists again"
     return f"the annotation {names.UNDO_DELETION} cancels its deletion; it returns to NodePool {pool.name}"
 
 

@@ -74,8 +74,8 @@ def _why_stuck_until_pool_opens(cluster: ClusterState, drain: Drain) -> str:
         return ""
     pdb, _ = violation
     return (
-        f"PodDisruptionBudget {pdb.key} blocks the drain, and the NodePool launches no node for replacement pods "
-        "until its scheduled shutdown ends"
+        f"PodDisruptionBudget {pdb.key} blocks the drain until replacement pods are ready, but the node's NodePool is "
+        "in a scheduled shutdown, and launches no node for them until that ends"
     )
 
 

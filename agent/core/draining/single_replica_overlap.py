@@ -45,11 +45,10 @@ def why_eviction_is_unsafe(cluster: ClusterState, pod: Pod) -> str:
         return ""
     volume = f"PersistentVolumeClaim {shared_pvcs[0]}" if shared_pvcs else "its network volume"
     return (
-        f"Deployment {namespace}/{owner.meta.name} has the strategy Recreate, which does not apply to evictions, so "
-        f"its new pod would write to {volume} before the old one has stopped; to move it safely, with an outage until "
-        "the new pod runs: "
+        f"an eviction could make two pods of Deployment {namespace}/{owner.meta.name} write to {volume} at once "
+        "(evictions ignore its strategy Recreate). To move it safely, with an outage until the new pod runs: "
         f"`kubectl cordon {shell_quote(pod.node_name or 'NODE')}`, and then: `kubectl rollout restart deployment -n "
-        f"{shell_quote(namespace, owner.meta.name)}`; or, if two simultaneous copies are safe: "
+        f"{shell_quote(namespace, owner.meta.name)}`. Or, if two simultaneous copies are safe: "
         f"{allow_eviction(namespace, pod.meta.name)}"
     )
 

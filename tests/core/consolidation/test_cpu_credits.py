@@ -55,7 +55,8 @@ def bought(plan: Plan) -> list[str]:
 def test_busy_pods_are_not_consolidated_onto_t_instances_and_reason_is_reported() -> None:
     plan = plan_with("t3.medium c5.xlarge", two_pods("1800m"))
     assert not going(plan)
-    assert "to save $0.0868/h may cost $0.1400/h in CPU credits" in kept(plan)
+    assert "CPU credits may cost $0.1400/h" in kept(plan)
+    assert "cancel out the saving of $0.0868/h" in kept(plan)
 
 
 def test_low_cpu_pods_are_consolidated_onto_t_instances() -> None:

@@ -151,7 +151,7 @@ def test_taint_is_lifted_when_node_will_not_be_removed_after_all(changed: Any) -
 def test_taint_is_lifted_when_node_is_no_longer_underutilized() -> None:
     plan = decide(world(own(1, runner(), kind="t3.medium", **tainted())))
     assert taints(plan) == {"workers-1": ""}
-    assert "pod default/runner cannot be rerun" in kept(plan)
+    assert "pod default/runner runs, because the pod would not be run again" in kept(plan)
 
 
 def test_drift_and_closed_hours_wait_for_jobs_and_drifted_nodes_are_tainted_within_budget() -> None:

@@ -98,8 +98,8 @@ def test_no_gang_node_is_disrupted_if_only_some_can_be_replaced(cause: dict[str,
     plan = decide(world(*workers(3, **cause), settings=DecisionSettings(max_nodes=5)))
     assert (going(plan), plan.launches) == ({}, ())
     assert (
-        "3 nodes of gang default/train must be removed together, so that the gang restarts only once, "
-        "and at least one is blocked: its pod" in kept(plan)
+        "the 3 nodes of gang default/train (pods that must run together) are only removed together. "
+        "One of them is blocked: its pod" in kept(plan)
     )
 
 
@@ -108,7 +108,7 @@ def test_disruption_budget_too_small_for_a_gang_blocks_it_but_not_other_nodes() 
     plan = decide(world(*workers(3, annotations=DRIFTED), web, **with_budget("2")))
     assert going(plan) == {"workers-9": "Drifted"}
     assert (
-        "restarts only once, and at least one is blocked: "
+        "are only removed together. One of them is blocked: "
         "a disruption budget of NodePool workers (nodes: 2) allows 2 nodes at a time" in kept(plan)
     )
 

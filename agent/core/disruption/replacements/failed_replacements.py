@@ -25,7 +25,7 @@ def describe_failure(cluster: ClusterState, claim: NodeClaim) -> str:
     """Return what went wrong with the first failed replacement of the NodeClaim."""
     failed_names = failed_replacements(cluster, claim)
     if not failed_names:
-        return "Joinery stopped before it had recorded the node's replacements"
+        return "Joinery was interrupted, such as by a restart, while launching its replacement, and will check it again"
     name = failed_names[0]
     replacement = cluster.claims_by_name.get(name)
     if replacement is None or not replacement.is_true("Initialized"):

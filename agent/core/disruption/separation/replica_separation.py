@@ -131,8 +131,9 @@ def _launch_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: 
         # The launch is over, and there is still no second node. Do not launch another at once.
         if not attempts.is_launch_counted_as_failed(cluster, replicas, claim):
             message = (
-                f"NodeClaim {claim.name} was launched so that the replicas of {workload} do not all run on node "
-                f"{replicas.node.name}, but it gave them no usable second node; Joinery tries again later"
+                f"all replicas of {workload} still run on node {replicas.node.name}: Joinery launched NodeClaim "
+                f"{claim.name} for one of them, but that node failed or cannot accept the pod; "
+                "Joinery tries again later"
             )
             return attempts.back_off_from_launches(cluster, replicas, message)
 

@@ -126,5 +126,8 @@ def _move_taint_changes(cluster: ClusterState, tainted_node: Node | None) -> Ite
                 f"node fails; the temporary taint {names.MOVE_TAINT} steers that replica to another node"
             )
         else:
-            message = f"node {node.name} no longer needs the taint {names.MOVE_TAINT}"
+            message = (
+                f"Joinery removes its temporary taint {names.MOVE_TAINT} from node {node.name}, "
+                "because it is no longer moving a replica off that node"
+            )
         yield SetMoveTaint(Reason(SEPARATION_REASON, message), object_ref(node.meta), needs_taint)

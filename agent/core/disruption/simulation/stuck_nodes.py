@@ -101,8 +101,12 @@ def _static_nodes_without_replacement(nodes: Iterable[Candidate], outcome: Resch
         launches_left[pool.name] -= 1
         if launches_left[pool.name] < 0:
             subject = f"NodePool {pool.name}"
-            error = outcome.error_by_static_pool.get(pool.name, f"{subject} cannot have another node at the moment")
-            blocker = DisruptionBlocker(subject, f"nothing can replace it: {error}", kind=BlockerKind.NO_REPLACEMENT)
+            error = outcome.error_by_static_pool.get(pool.name) or (
+                f"{subject} cannot launch one now, and Joinery keeps trying; if this lasts, check the NodePool's "
+                "limits and Events"
+            )
+            message = f"it needs a replacement node first, but {error}"
+            blocker = DisruptionBlocker(subject, message, kind=BlockerKind.NO_REPLACEMENT)
             yield candidate, Obstacle(blocker, Outlook.TEMPORARY)
 
 

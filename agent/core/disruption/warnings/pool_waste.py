@@ -49,39 +49,38 @@ def _waste_warning(
         f"NodePool {pool.name} wastes about {format_monthly_price(wasted_per_hour)} on {pluralize(len(nodes), 'node')}"
     )
     subject = f"node {nodes[0].node.name}" if len(nodes) == 1 else "these nodes"
-    price = format_monthly_price(sum(node.price for node in nodes))
-    parts = [title, f"consolidating {subject} (full price: {price}) would save that amount, but is blocked"]
+    sentences = [f"{title}; Joinery could save that by consolidating {subject}, but is blocked"]
 
     workloads = find_blocking_workloads(cluster, nodes[:_MAX_NODES_ANALYZED])
-    parts += workloads.explain()
+    sentences += workloads.explain()
     if len(nodes) > _MAX_NODES_ANALYZED:
-        parts.append(
-            f"these are the workloads of the {_MAX_NODES_ANALYZED} most wasteful nodes; to see all: `joinery cost`"
+        sentences.append(
+            f"These are the workloads of the {_MAX_NODES_ANALYZED} most wasteful nodes. To see all: `joinery cost`"
         )
     if not CAUSES_WITH_PRINTED_EDITS.isdisjoint(workloads.by_cause):
-        parts.append(f"to print the edits: `{PRINT_EDITS_COMMAND}`")
+        sentences.append(f"To print the suggested workload changes: `{PRINT_EDITS_COMMAND}`")
     # Of the blockers that the list of workloads leaves out, show the worst node's.
     for candidate, blocker in blocked_nodes:
         if not _is_listed_as_workload(blocker):
-            parts.append(f"node {candidate.node.name} is kept: {blocker.message}")
+            sentences.append(f"Node {candidate.node.name} is kept: {blocker.message}")
             break
 
     if waste.is_from_jobs:
-        parts.append(
-            "to keep Job pods from holding up the removal of large nodes, give Jobs and CI runners a tainted NodePool "
+        sentences.append(
+            "To keep Job pods from holding up the removal of large nodes, give Jobs and CI runners a tainted NodePool "
             "of their own"
         )
     if workloads.downtime_pools:
-        parts.append(f"as a last resort, {ACCEPT_DOWNTIME}: {workloads.downtime_command}")
+        sentences.append(f"As a last resort, {ACCEPT_DOWNTIME}: {workloads.downtime_command}")
     if len(nodes) > 1:
-        parts.append(f"to see each node: `joinery explain nodepool/{shell_quote(pool.name)}`")
+        sentences.append(f"For details on each node: `joinery explain nodepool/{shell_quote(pool.name)}`")
     worst_node_names = [candidate.node.name for candidate in nodes[:_MAX_NODES_IN_COMMAND]]
     kept = "the node" if len(nodes) == 1 else pluralize(len(worst_node_names), "node")
-    parts.append(
-        f"or, to stop consolidating and updating {kept} and silence this warning: {protect_nodes(*worst_node_names)}"
+    sentences.append(
+        f"To stop consolidating and updating {kept} and silence this warning: {protect_nodes(*worst_node_names)}"
     )
 
-    reason = Reason("NodeKept", "; ".join(parts), quoted=Reason(UnderutilizationMethod.reason, title))
+    reason = Reason("NodeKept", ". ".join(sentences), quoted=Reason(UnderutilizationMethod.reason, title))
     return Notice("NodePool", pool.name, reason, uid=pool.meta.uid, wasted_nano_usd=wasted_per_hour)
 
 
