@@ -110,5 +110,8 @@ def test_cpu_usage_is_read_only_for_pods_for_which_the_kubelet_has_a_rate(tmp_pa
     "answer", ['{"items": [{"metadata": 1}]}', '{"items": [{"metadata": {"name": "a"}, "usage": {"memory": "much"}}]}']
 )
 def test_malformed_node_metrics_raise_an_api_error(answer, tmp_path):
-    with serving({NODE_METRICS: answer}, tmp_path) as (api, _), pytest.raises(KubeError, match="cannot be read"):
+    with (
+        serving({NODE_METRICS: answer}, tmp_path) as (api, _),
+        pytest.raises(KubeError, match="the metrics API returned an invalid response"),
+    ):
         read_node_memory(api)

@@ -38,5 +38,5 @@ def test_metrics_server_is_suggested_only_if_needed_and_unavailable(tmp_path, re
     finally:
         server.close()
 
-    assert [(one.level, one.message.rpartition(": ")[2]) for one in findings] == expected
+    assert [(one.level, one.message.rpartition("; ")[2]) for one in findings] == expected
     assert all("docs/workloads/memory.md" in one.fix for one in findings if one.level == "warn")

@@ -207,8 +207,8 @@ def _request_advice(culprit: _PodMemory, recommendation: LowRequest | None) -> s
 def _leak_advice(culprit: _PodMemory, prices: Mapping[ClaimName, float]) -> str:
     """Return a description of a memory leak, its cost and its fix. No request is advised, as none would be enough."""
     advice = (
-        f"{culprit.workload} keeps outgrowing its nodes (one pod used {culprit.used_bytes // MIB}Mi), so roll it back "
-        "or set a memory limit, and a request too if it needs that much"
+        f"{culprit.workload} keeps using up the memory of its nodes (one pod used {culprit.used_bytes // MIB}Mi), "
+        "so roll it back or set a memory limit, and also a request if it needs that much"
     )
     if not prices:
         return advice

@@ -71,7 +71,7 @@ def test_a_request_is_explained() -> None:
         (("spec.provisioningClassName", "queued-provisioning.gke.io"), "Ignored, it is meant for another autoscaler"),
         (
             ("spec.provisioningClassName", "check-capacity.autoscaling.x-k8s.io"),
-            "Waiting, the ready nodes have capacity",
+            "Waiting, the ready nodes lack capacity (pods that fit: 0 of 2)",
         ),
         (
             ("status", {"conditions": [{"type": "Accepted", "status": "True"}]}),

@@ -88,7 +88,8 @@ def test_pod_is_not_rescheduled_away_from_pods_that_it_has_preferred_affinity_to
 def test_cost_of_honoring_a_preference_is_reported() -> None:
     plan = decide(world(*fleet(ZONE_A, ZONE_A, **apart(HOST))))
     assert going(plan) == {}
-    assert "is kept so that pods' scheduling preferences are still met; removing it would save $0.0520/h" in kept(plan)
+    purpose = "so that pods' scheduling preferences are still met"
+    assert f"is kept {purpose}; without that rule, removing it would save $0.0520/h" in kept(plan)
 
 
 def merging(*alone: Own) -> Snapshot:

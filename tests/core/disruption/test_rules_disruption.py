@@ -408,7 +408,7 @@ def test_node_backs_off_after_failed_replacement() -> None:
 @pytest.mark.parametrize(
     ("about", "told"),
     [
-        ({"annotations": HASHED | {names.NODEPOOL_HASH: "0"}}, "NodePool workers has changed"),
+        ({"annotations": HASHED | {names.NODEPOOL_HASH: "0"}}, "launched before NodePool workers changed"),
         ({"labels": {names.ZONE: "ap-northeast-2b"}}, "no longer allows topology.kubernetes.io/zone"),
         ({"labels": {names.INSTANCE_TYPE: "t1.micro"}}, "instance type t1.micro is no longer offered"),
         ({"image_id": "ami-0"}, "image ami-0 is no longer selected by EC2NodeClass default"),

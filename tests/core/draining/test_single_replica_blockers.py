@@ -70,7 +70,7 @@ def test_consolidation_hands_over_a_young_pod_without_data(fields):
 
 @pytest.mark.parametrize("port", [{"port": 6379, "targetPort": "main"}, {"port": 80, "targetPort": 6379}])
 def test_data_store_is_also_recognized_by_the_port_of_its_service(port):
-    assert "it has port 6379" in kept(plan_for(web(), services=(service(port),)))
+    assert "it uses port 6379" in kept(plan_for(web(), services=(service(port),)))
 
 
 def test_consolidation_does_not_hand_over_a_pod_without_a_readiness_probe():

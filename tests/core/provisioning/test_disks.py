@@ -75,7 +75,8 @@ def test_local_disk_volume_fits_only_on_a_node_with_free_local_disks(kind: str, 
 
 
 def test_local_disks_used_by_the_kubelet_are_not_available_for_volumes() -> None:
-    assert "without instanceStorePolicy" in why(decide(world(("m6id.2xlarge",), cache(0), local_disks=True)))
+    advice = "leave instanceStorePolicy unset in the EC2NodeClass"
+    assert advice in why(decide(world(("m6id.2xlarge",), cache(0), local_disks=True)))
 
 
 def test_local_disks_are_advised_before_a_larger_root_disk_if_they_would_do() -> None:

@@ -162,7 +162,7 @@ def test_malformed_start_of_a_document_is_reported_with_its_cause(text: str, cau
     [
         ("apps/v1, kind: Deployment", '{replicas: "3"}', "spec.replicas: must be an integer (write 3, without quotes)"),
         ("batch/v1, kind: Job", '{suspend: "true"}', "spec.suspend: must be true or false"),
-        ("apps/v1, kind: StatefulSet", "{replicas: -1}", "spec.replicas: must be 0.."),
+        ("apps/v1, kind: StatefulSet", "{replicas: -1}", "spec.replicas: must be between 0 and 100000"),
         ("v1, kind: Pod", "{nodeSelector: {v: 1.10}, containers: [{name: a}]}", 'must be a string (write "1.10")'),
     ],
 )

@@ -86,7 +86,7 @@ def test_running_instances_count_against_the_quota_that_they_use(world: World) -
 )
 def test_the_quotas_that_a_pool_may_use_are_checked(world: World, pool: NodePool, tested: list[str]) -> None:
     found = check_quotas(SimpleNamespace(session=world.session, pools=[pool]))
-    assert [one.message.partition("vCPUs of ")[2].split()[0] for one in found] == tested
+    assert [one.message.partition("the EC2 quota for ")[2].split()[0] for one in found] == tested
 
 
 def test_the_quota_is_read_from_the_account(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -435,7 +435,7 @@ def two_caches(**second):
 
 @pytest.mark.parametrize("second", [{}, {"host_folder": "/srv/cache"}])
 def test_savings_blocked_by_suspected_data_are_shown_and_the_printed_command_unblocks_them(second):
-    team, facts = two_caches(**second), {"price": 4 * MEDIUM, "data": {"c": "its disk outlives the instance"}}
+    team, facts = two_caches(**second), {"price": 4 * MEDIUM, "data_messages": {"c": "its disk outlives the instance"}}
     report = team.report(**facts)
     lines = screen_of(report)
 
@@ -484,7 +484,7 @@ def test_suspected_data_is_also_shown_for_the_worker_that_remains_for_other_pods
 
 
 def test_before_installation_the_next_step_is_deciding_on_data_unless_a_worker_is_removable():
-    team, facts = two_caches(), {"price": 4 * MEDIUM, "data": {"c": "its disk outlives the instance"}}
+    team, facts = two_caches(), {"price": 4 * MEDIUM, "data_messages": {"c": "its disk outlives the instance"}}
     preview = {"is_preview": True, "setup_hint": "Next: `joinery install`"}
     assert screen_of(replace(team.report(**facts), **preview))[-2] == "Next, after you decide about that data:"
     team.worker("empty")

@@ -150,7 +150,8 @@ def test_pods_with_the_same_reason_are_one_row_and_one_problem() -> None:
     assert [row.split("  ")[0] for row in rows] == ["default/big-0 (+59)", "default/odd-1"]
     assert len(status_text.format_pending_table(fleet, Screen(), wide=True).splitlines()) == 62
     html = render_status_page(fleet, status_and_headline(fleet), (), {}, None).decode()
-    assert html.count("default/big-0 (+59)") == 2, "under Needs attention, and among the pending pods"
+    assert html.count("default/big-0 and 59 other pods") == 1, "under Needs attention"
+    assert html.count("default/big-0 (+59)") == 1, "among the pending pods"
     assert "default/big-1" not in html
     assert "of at most $5.00" in html
 

@@ -124,7 +124,8 @@ def test_failed_scheduling_event_has_the_pod_uid_and_groups_nodepools_by_reason(
     [event] = publish(journal, snapshot(pods=(pod(cpu="64"),), pools=(pool("a"), pool("b"))))
     assert (event["code"], event["uid"]) == ("FailedScheduling", "uid-web")
     assert event["message"].startswith("NodePool a and b: ")
-    assert event["message"].count("NodePool") == 1
+    assert event["message"].replace("the NodePool's", "its").count("NodePool") == 1
+    assert event["message"].count("the pod needs 64 CPUs") == 1
 
 
 def test_reasons_that_differ_from_the_first_are_only_counted() -> None:

@@ -136,7 +136,8 @@ def test_group_of_unschedulable_pods_is_named_by_the_same_pod_throughout_the_pag
         msgspec.structs.replace(first, name="default/old", created_at=NOW - DAY),
     )
     words = draw(msgspec.structs.replace(fleet, pending_pods=pods)).words
-    assert ("default/young" in words, words.count("default/old (+1)"), "see above" in words) == (False, 2, True)
+    assert (words.count("default/old and 1 other pod"), words.count("default/old (+1)")) == (1, 1)
+    assert ("default/young" in words, "see above" in words) == (False, True)
 
 
 def test_plan_and_type_rows_have_keys_for_refresh_and_ids_in_commands_do_not_wrap() -> None:

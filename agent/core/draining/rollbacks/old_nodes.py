@@ -78,8 +78,10 @@ class _FixedWorker(NamedTuple):
         return RelabelNode(reason, None, object_ref(self.node.meta), removed_annotations=ROLLBACK_ANNOTATIONS)
 
     def retry_advice(self) -> str | None:
-        name = shell_quote(self.node.name)
-        return f"`joinery replace {name}`; or keep the node permanently: `joinery replace --undo {name}`"
+        return (
+            f"`joinery replace {shell_quote(self.node.name)}`; "
+            f"or keep the node permanently: `joinery replace --undo {shell_quote(self.node.name)}`"
+        )
 
 
 class _NodeWithClaim(NamedTuple):

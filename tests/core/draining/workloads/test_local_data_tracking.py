@@ -151,7 +151,7 @@ def test_pod_that_starts_on_another_node_than_its_directory_is_reported_until_it
     on_purpose = then(between_pods, 2, node_selector={names.HOSTNAME: machine(2).id})
 
     for plan in (away, after_restart):
-        assert f"nodeSelector kubernetes.io/hostname={HOME};" in told(plan, "DataLeftBehind")
+        assert f"nodeSelector kubernetes.io/hostname={HOME}. " in told(plan, "DataLeftBehind")
     for plan in (between_pods, then(away, 1), cache, on_purpose):
         assert not told(plan, "DataLeftBehind")
 
