@@ -58,7 +58,8 @@ def notices(snapshot: Snapshot) -> list[Notice]:
     other_disks = disks[MAX_VOLUME_NOTICES:]
     if other_disks:
         message = (
-            f"terminated instances have left behind {pluralize(len(other_disks), 'more EBS volume')}, "
+            "besides the volumes that are reported separately, terminated instances have left behind "
+            f"{pluralize(len(other_disks), 'more EBS volume')}, "
             f"costing {_describe_monthly_price(other_disks)}; to list them all: `joinery check`"
         )
         reason = Reason("MoreDisksLeft", message)

@@ -60,7 +60,7 @@ def why_blocked(snapshot: Snapshot, gang: Gang) -> Reason | None:
     if (backoff := backoffs.find_active(snapshot, BackoffKind.GANG, gang.name)) is not None:
         return backoff.reason
     if len(gang.pods) < gang.needed:
-        return Reason(_TOO_FEW_PODS, f"only {len(gang.pods)} of the {gang.needed} pods that must start together exist")
+        return Reason(_TOO_FEW_PODS, f"only {len(gang.pods)} of the {gang.needed} required pods exist so far")
     if _is_overdue(snapshot, gang) and not all(claim.is_true("Initialized") for claim in gang.claims):
         timeout = format_duration(gang_timeout(snapshot).total_seconds())
         cause = f"some of the nodes launched for the pods are still not ready after {timeout} without progress"

@@ -161,7 +161,7 @@ def _expired_progress(request: ProvisioningRequest) -> RequestProgress:
         "without being provisioned"
     )
     if (last_condition := request.condition("Provisioned")) is not None:
-        message += f"; its last status was: {last_condition.message}"
+        message += f"; the last message of its condition Provisioned was: {last_condition.message}"
     return RequestProgress(request, "Failed", Reason("Expired", message))
 
 

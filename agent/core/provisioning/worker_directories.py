@@ -75,8 +75,8 @@ def _exclusion_reason(cluster: ClusterState, pod: Pod, worker: Node, pool: NodeP
         f"of EC2NodeClass {pool.node_class} does not mention that path"
     )
     message = (
-        f"the pod needs the hostPath {pod.read_only_host_path} from node {worker.name}, and new nodes would "
-        f"lack those files: the userData of EC2NodeClass {pool.node_class} does not mention that path; create "
-        f"the files in that userData; {opt_out_advice(cluster, pod)}"
+        f"Joinery launches no node of EC2NodeClass {pool.node_class} for the pod: it needs the hostPath "
+        f"{pod.read_only_host_path} from node {worker.name}, and the EC2NodeClass's userData does not mention that "
+        f"path. Create the files in that userData; {opt_out_advice(cluster, pod)}"
     )
     return Reason("FailedScheduling", message, brief=cause)

@@ -285,7 +285,9 @@ def test_zone_name_matches_zone_id_only_if_nodeclass_status_maps_them(
     named = CLASS | {"metadata": {"name": "default"}}
     asked = [limited, web, named]
     refused = run("-f", "-", stdin=json.dumps({"kind": "List", "items": asked})).stdout
-    assert "cannot be matched to zone IDs, because the status of EC2NodeClass default is missing: " in refused
+    assert (
+        "which the pod requires, because the status of EC2NodeClass default is missing. Use only zone names" in refused
+    )
     assert "or add the EC2NodeClass with its status to your input files:\n" in refused
     subnets = [{"id": "subnet-1", "zone": "us-east-1a", "zoneID": "use1-az4"}]
     asked[2] = named | {"status": {"subnets": subnets}}

@@ -39,7 +39,7 @@ def joinery(*arguments: str) -> Result:
 
 def test_the_plan_of_the_example_names_the_request_and_no_placeholder() -> None:
     text = joinery("plan", *EXAMPLE).stdout
-    assert text.count("capacity for 1 pod of ProvisioningRequest default/train") == 8
+    assert text.count("required for 1 pod of ProvisioningRequest default/train") == 8
     assert "waiting for 8 nodes to start" in text
     refused, closing = joinery("plan", *EXAMPLE, "--set", "maxNodes=2").stdout.splitlines()
     assert refused.startswith(

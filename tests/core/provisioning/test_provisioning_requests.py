@@ -272,7 +272,7 @@ def test_request_fails_after_valid_until_seconds_and_says_what_was_missing() -> 
     assert written(plan) == {"train": ("Failed", "True", "Expired")}
     assert message(plan) == (
         "the ProvisioningRequest expired after 1m (ValidUntilSeconds) without being provisioned; "
-        "its last status was: at its limit"
+        "the last message of its condition Provisioned was: at its limit"
     )
 
 

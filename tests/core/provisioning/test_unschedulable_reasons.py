@@ -108,9 +108,8 @@ def test_request_and_label_that_exclude_each_other_are_named_as_a_pair() -> None
     wanted = Resources(1000, GIB, 1, 0, ((GPU, 1),))
     assert why(pod(requests=wanted, node_selector={names.ZONE: ZONE_A})) == (
         "the pod needs 1 of nvidia.com/gpu, but none of the NodePool's 2 instance types with "
-        "topology.kubernetes.io/zone=ap-northeast-2a has enough; types with "
-        "topology.kubernetes.io/zone=ap-northeast-2a have at most 0: request less, or remove "
-        "topology.kubernetes.io/zone=ap-northeast-2a"
+        "topology.kubernetes.io/zone=ap-northeast-2a has enough; allow a type that meets both needs, or remove the "
+        "pod's requirement on topology.kubernetes.io/zone"
     )
 
 
@@ -162,7 +161,7 @@ def test_affinity_rules_are_named_only_where_they_prevent_scheduling() -> None:
     alone = neighbours.planned(*app(1, "alone", affinity=(term(),), anti_affinity=(term(app="nobody"),)))
     assert neighbours.why(alone) == (
         f"its podAffinity requires the same {zone} as a pod with app=web, "
-        "but there is none in any location that this pod can use"
+        "but no such pod runs anywhere that this pod can run"
     )
     both = app(3, affinity=(term(),), anti_affinity=(term(app="db"),))
     there, bound = neighbours.fixed("n", ZONE_A), (neighbours.running("n"), neighbours.running("n", "db"))

@@ -53,8 +53,8 @@ def test_a_further_replica_gets_no_node_and_its_reason_names_the_directory():
     [(closest_pool, reason), (_, other_reason)] = refusal.reasons
     assert closest_pool == "workers"
     assert (
-        "hostPath /srv/www from node worker-1, and new nodes would lack those files: "
-        "the userData of EC2NodeClass default" in reason.message
+        "no node of EC2NodeClass default for the pod: it needs the hostPath /srv/www from node worker-1, and the "
+        "EC2NodeClass's userData does not mention that path" in reason.message
     )
     assert other_reason.mismatch == "taints"
 

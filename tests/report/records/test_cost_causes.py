@@ -54,8 +54,8 @@ def test_headroom_on_a_node_with_pods_is_charged_by_its_requests_and_the_sum_is_
 def test_headroom_is_not_described_as_a_pending_pod():
     seen, plan, fleet = drawn(snapshot(buffers=(SALE,)))
     asker = "the headroom of CapacityBuffer shop/sale"
-    assert [launch.reason.message for launch in plan.launches] == [f"capacity for {asker}"]
-    assert [step.message for step in fleet.plan] == [f"capacity for {asker}"]
+    assert [launch.reason.message for launch in plan.launches] == [f"required for {asker}"]
+    assert [step.message for step in fleet.plan] == [f"required for {asker}"]
     assert asker in plan_text.render(seen, plan)
     seen, plan, _ = drawn(replace(seen, pods=(pod(cpu="100m", memory="1Mi"),)))
     assert f"1 pending pod: default/web and {asker}" in plan_text.render(seen, plan)

@@ -89,10 +89,10 @@ def _rejection_reason(rejection: Rejection, until: datetime) -> Reason:
     if pod.gang:
         consequence = f"Until {deadline}, Joinery neither launches nor reserves a node for this pod"
     else:
-        consequence = f"More nodes may not help, so until {deadline} Joinery launches at most one for such pods"
+        consequence = f"More nodes may not help, so until {deadline} Joinery launches at most one node for such pods"
     message = (
         f"the pod fits on node {node_name}, but {pod.scheduler_name or 'kube-scheduler'} does not "
-        f"bind it: {quoted_message(pod)}. {consequence}; to end this wait now: `joinery resume`"
+        f"bind it: {quoted_message(pod)}. {consequence}; to lift this limit now: `joinery resume`"
     )
     return Reason(_KIND.code, message)
 

@@ -65,4 +65,9 @@ def _proven_image_id(bake: BakeProgress) -> str | None:
 def _describe(architecture: str, image_id: str | None, status: Reason) -> str:
     image = f"the baked image {image_id}" if image_id else "the base image (the unmodified AMI)"
     image_text = f"{architecture} nodes start from {image}"
-    return f"{status}; meanwhile {image_text}" if status.code in IN_PROGRESS_REASONS else f"{image_text}: {status}"
+    if status.code in IN_PROGRESS_REASONS:
+        return f"{status}; meanwhile {image_text}"
+    if status.code == UP_TO_DATE:
+        return f"{image_text}: {status}"
+    missing = "a newer" if image_id else "a faster-starting"
+    return f"{image_text}. Joinery cannot switch to {missing} AMI yet: {status}"

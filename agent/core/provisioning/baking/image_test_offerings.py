@@ -120,7 +120,12 @@ def _test_launch_per_pool(search: _LaunchSearch, pools: list[NodePool]) -> Itera
 
 
 def _test_launch_in_pool(search: _LaunchSearch, pool: NodePool, offerings: OfferingIndex) -> Launch | Reason:
-    no_suitable_type = Reason("InsufficientCapacity", f"NodePool {pool.name} has no suitable instance type at present")
+    price_text = "" if search.max_price is None else " at a low enough price"
+    no_suitable_type = Reason(
+        "InsufficientCapacity",
+        f"NodePool {pool.name} cannot launch an instance type to test the AMI on{price_text} right now; Joinery will "
+        "try again",
+    )
     suitable = _suitable_mask(search, offerings)
     if not suitable:
         return no_suitable_type

@@ -35,8 +35,8 @@ def why_quota_is_tight(cluster: ClusterState, node_class: ClassName, instance_ty
         return ""
     name = quota_name(instance_type, capacity_type)
     return (
-        "Joinery is not building or testing a faster-starting AMI, because the instance for that would leave nodes "
-        f'fewer than {_SPARE_VCPUS} free vCPUs of the {quota} in the EC2 quota "{name}"'
+        "Joinery is not building or testing a faster-starting AMI, because the extra instance does not fit in the EC2 "
+        f'quota "{name}" ({quota} vCPUs), of which Joinery keeps {_SPARE_VCPUS} vCPUs free for new nodes'
     )
 
 

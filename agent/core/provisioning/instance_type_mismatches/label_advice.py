@@ -41,12 +41,6 @@ def advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: Const
 
     class_offerings = ClassOfferings.of(offerings, pool)
     pool_requirements = requirements_of_pool(pool)
-    if _lacks_zone_ids(class_offerings, key, pool_requirements):
-        return (
-            f"zone names cannot be matched to zone IDs, because the status of EC2NodeClass {pool.node_class} is "
-            "missing: use only names or only IDs in the pod and the NodePool, or add the EC2NodeClass with its status "
-            f"to your input files: `kubectl get ec2nodeclass {shell_quote(pool.node_class)} -o yaml`"
-        )
     if not pool_requirements.get(key).intersects(values):
         pool_text = describe_requirement(key, pool_requirements.get(key))
         return f"the NodePool has {pool_text}; remove {constraint.text} from the pod, or allow it in the NodePool"
@@ -68,6 +62,18 @@ def advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: Const
     return f"remove this requirement from the pod, or let the NodePool launch nodes with {constraint.text}{hint}"
 
 
+def explain_unknown_zone_ids(offerings: OfferingIndex, pool: NodePool, constraint: Constraint) -> str:
+    """Return a whole message if the pod's requirement cannot be checked without the IDs of the zones, or else ""."""
+    if not _lacks_zone_ids(ClassOfferings.of(offerings, pool), constraint.key, requirements_of_pool(pool)):
+        return ""
+    return (
+        f"Joinery cannot tell whether it offers {constraint.text}, which the pod requires, because the status of "
+        f"EC2NodeClass {pool.node_class} is missing. Use only zone names or only zone IDs in the pod and the NodePool, "
+        "or add the EC2NodeClass with its status to your input files: "
+        f"`kubectl get ec2nodeclass {shell_quote(pool.node_class)} -o yaml`"
+    )
+
+
 def _advice_for_special_label(key: str, values: ValueSet, group: PodGroup) -> str:
     """Return advice for a well-known mistake, or for a label that only the pod's volume needs; or else ""."""
     if key == names.OS and values.only_value == "windows":
@@ -80,6 +86,8 @@ def _advice_for_special_label(key: str, values: ValueSet, group: PodGroup) -> st
     if key == _LEGACY_NODEPOOL_LABEL:
         return f"since Karpenter 0.32 that label is called {names.NODEPOOL}; use that name in the pod"
     if volume := describe_volume(group, key):
+        if key == names.NODEPOOL:  # Joinery adds such requirements too, as for a hostPath, so it may be no volume's
+            return "the pod needs a NodePool whose name meets this requirement"
         if NODE_NAME_LABEL.search(key):
             return f"{volume} is tied to an existing node, so a new node cannot use it"
         return (

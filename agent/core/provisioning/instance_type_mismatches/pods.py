@@ -21,11 +21,16 @@ from agent.core.provisioning.instance_type_mismatches.constraints import (
     template_of,
 )
 from agent.core.provisioning.instance_type_mismatches.empty_pools import explain_no_types
-from agent.core.provisioning.instance_type_mismatches.label_advice import advice_for_label, advice_for_label_conflict
+from agent.core.provisioning.instance_type_mismatches.label_advice import (
+    advice_for_label,
+    advice_for_label_conflict,
+    explain_unknown_zone_ids,
+)
 from agent.core.provisioning.instance_type_mismatches.request_advice import (
     advice_for_request,
     advice_for_request_conflict,
 )
+from agent.core.provisioning.instance_type_mismatches.wording import DeviceResource, classify_device_resource
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.node_affinity import without_redundant_alternatives
 from agent.core.scheduling.taints import format_taint
@@ -84,9 +89,13 @@ def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask
             advice = advice_for_request_conflict(offerings, unmet.resource_index, conflict, group)
         else:
             advice = advice_for_request(offerings, pool, narrowing.remaining, unmet.resource_index, group)
+        if classify_device_resource(offerings.resources[unmet.resource_index]) is DeviceResource.TOO_MANY:
+            return f"the pod's ResourceClaim cannot be allocated on any instance type that the pod can use; {advice}"
         return f"{_describe_unmet_request(offerings, narrowing, unmet)}; {advice}"
     if conflict is not None:
         return advice_for_label_conflict(conflict, unmet, group)
+    if message := explain_unknown_zone_ids(offerings, pool, unmet):
+        return message
     cause = f"the pod requires the node label {unmet.text.removesuffix('=')}, which the NodePool does not provide"
     if unmet.mask:
         cause += f" together with {_join_texts(narrowing.limiting)}"

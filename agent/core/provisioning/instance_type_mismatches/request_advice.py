@@ -83,6 +83,9 @@ def advice_for_request_conflict(
     max_free_text = _describe_max_free(offerings, other.mask, resource_index, group)
     is_required_by_volume = bool(describe_volume(group, other.key))  # then the pod has no such constraint to remove
     alternative = "" if is_required_by_volume else f", or remove {other.text}"
+    if other.resource_index is None and not offerings.max_free_capacity(other.mask, resource_index):
+        removal = "" if is_required_by_volume else f", or remove the pod's requirement on {other.key}"
+        return f"allow a type that meets both needs{removal}"
     if other.resource_index is not None:
         alternative = f" {offerings.resources[resource_index]} or {offerings.resources[other.resource_index]}"
         alternative += ", or allow larger types"
@@ -102,8 +105,9 @@ def _advice_for_missing_resource(
     # is about those, and comes before that for ``pool_requirement``, which says "request less".
     if resource == INSTANCE_STORE:
         return (
-            "its volume needs local NVMe disks that its CSI driver supports: allow types such as m6id in the NodePool, "
-            "and leave instanceStorePolicy unset in the EC2NodeClass, so that the disks stay free for volumes"
+            "a node would have no local NVMe space at all for the pod's volume. If the EC2NodeClass sets "
+            "instanceStorePolicy, unset it, because it gives the disks to the kubelet; otherwise, allow types with "
+            "local NVMe disks that the volume's CSI driver supports"
         )
     if kind is DeviceResource.TOO_MANY:
         return _TOO_MANY_DEVICES_ADVICE

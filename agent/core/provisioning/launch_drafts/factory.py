@@ -103,7 +103,7 @@ class LaunchFactory:
             annotations=shared_draft.annotations | pod_annotations,
         )
         return Launch(
-            reason=Reason("Provisioned", f"capacity for {purpose}"),
+            reason=Reason("Provisioned", f"required for {purpose}"),
             id=launch_id,
             draft=draft,
             pods=tuple(pods),

@@ -163,6 +163,7 @@ def _fits_beside(group: PodGroup, node: Node, other_pods: Sequence[Pod]) -> bool
 def volume_advice(pod: Pod) -> str:
     """Return advice for a pod whose local volume will be lost with its node."""
     return (
-        "copy the volume's data first, unless other replicas have it; once the node is removed, delete the PVC and "
-        f"then the pod; to delete the PVC: {delete_volume_claims(pod.meta.namespace, *pod.claims)}"
+        "copy the volume's data first, unless other replicas have it; once the node is removed, the pod can start only "
+        "with a new volume, so delete the PVC and then the pod; to delete the PVC: "
+        f"{delete_volume_claims(pod.meta.namespace, *pod.claims)}"
     )

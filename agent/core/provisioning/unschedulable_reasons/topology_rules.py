@@ -119,7 +119,7 @@ class _BrokenRules(msgspec.Struct, frozen=True):
                 selector_text = self.selectors.describe(term.selector)
                 rule_text = f"its podAffinity requires the same {key} as a pod with {selector_text}"
                 if empty_domains == domains:
-                    yield f"{rule_text}, but there is none in any location that this pod can use"
+                    yield f"{rule_text}, but no such pod runs anywhere that this pod can run"
                 elif named_domains := empty_domains - {_NO_DOMAIN}:
                     yield f"{rule_text}, but no such pod is in {_join_domains(named_domains)}"
 

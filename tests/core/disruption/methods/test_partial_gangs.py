@@ -173,7 +173,7 @@ def test_elastic_gang_gets_available_capacity_if_that_meets_its_minimum(minimum:
 def test_nothing_is_launched_before_enough_pods_of_gang_exist(asked: Snapshot) -> None:
     plan = decide(asked)
     assert plan.launches == ()
-    assert "only 3 of the 8 pods that must start together exist" in plan.scheduling_failures[0].reasons[0][1].message
+    assert "only 3 of the 8 required pods exist so far" in plan.scheduling_failures[0].reasons[0][1].message
 
 
 def test_the_last_pod_of_a_gang_whose_other_pods_have_succeeded_gets_a_node() -> None:
