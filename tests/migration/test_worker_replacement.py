@@ -127,7 +127,7 @@ def test_replace_reports_why_a_pod_was_moved_back_and_undo_clears_the_warning(cu
         api.merge_patch(api_paths.nodes("a"), {"metadata": marks})
 
     replacing = WorkerReplacement(api, snapshot(), print)
-    with pytest.raises(DrainHalted, match=f"node a is kept so that its pod can run there again, because {why}"):
+    with pytest.raises(DrainHalted, match=f"node a is kept so that a pod evicted from it can move back, because {why}"):
         list(replacing.run(["a"], fetch_daemon_snapshot=send_back))
     replacing.undo(*nodes_of(api))
     assert not any(node.unschedulable or node.meta.annotations for node in nodes_of(api))

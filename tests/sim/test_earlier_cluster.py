@@ -29,7 +29,7 @@ def test_check_and_sweep_give_the_price_and_the_command_unless_the_other_cluster
             return " ".join(CliRunner().invoke(root, command, env=here).output.split())
 
         for said in (output("check", "--kubeconfig", str(sandbox.kubeconfig)), output("sweep", "--yes")):
-            assert f"a different cluster that is also named {name}, for $0.0" in said
+            assert f"a different cluster that is also named {name} (costing $0.0" in said
             assert f"--instance-ids {instance['InstanceId']}" in said
             assert "the daemon now has ten minutes to terminate" not in said
         sandbox.settings.write_text(sandbox.settings.read_text() + "otherClusters: [before-the-reset]\n")

@@ -264,7 +264,7 @@ def test_instance_of_an_earlier_cluster_is_reported_with_its_price_until_termina
     world.run(3600)
     said = troubles(world)["EarlierCluster"]
     assert instance.alive
-    assert "for $0.2080/h" in said
+    assert "(costing $0.2080/h" in said
     assert f"--instance-ids {instance.id}` (this destroys the instance, " in said
     world.cloud.end(instance, "Client.UserInitiatedShutdown")
     world.run(700)

@@ -96,7 +96,7 @@ def _blocker(pdb: PodDisruptionBudget, dying_pod: Pod) -> DrainBlocker:
     # This blocker has no ``overdue_at``: if the wait is long, the drain of the dying pod's own node warns of it.
     node_name = dying_pod.node_name
     return DrainBlocker(
-        f"PodDisruptionBudget {pdb.key} still counts a pod on node {node_name}, which is about to go away, so "
+        f"PodDisruptionBudget {pdb.key} still counts a pod that will soon stop (on node {node_name}), so "
         "another eviction now could leave too few pods available"
     )
 

@@ -45,12 +45,13 @@ def describe_leftover_instances(snapshot: Snapshot) -> list[LeftoverInstances]:
     for uid, instances in sorted(instances_of_other_clusters(snapshot).items()):
         problem = (
             f"EC2 has {pluralize(len(instances), 'instance')} that Joinery launched for a different cluster that is "
-            f"also named {snapshot.cluster.name}, {_describe_cost(snapshot, instances)}"
+            f"also named {snapshot.cluster.name} ({_describe_cost(snapshot, instances)})"
         )
         instance_ids = sorted(instance.id for instance in instances)
         advice = (
-            f"if that cluster still exists, add its UID {uid} to the setting otherClusters; if it no longer exists, "
-            f"terminate its instances: {terminate_instances(snapshot.cluster.region, *instance_ids)}"
+            f"if that cluster still exists, add its UID ({uid}) to the setting otherClusters to end this warning; "
+            "if it no longer exists, terminate its instances: "
+            f"{terminate_instances(snapshot.cluster.region, *instance_ids)}"
         )
         messages.append(LeftoverInstances(problem, advice))
     return messages
@@ -75,14 +76,14 @@ def _offering_of(instance: Instance) -> str:
 
 
 def _describe_cost(snapshot: Snapshot, instances: list[Instance]) -> str:
-    """Return a phrase with the instances' total hourly price, such as "for $0.0832/h"."""
+    """Return a phrase with the instances' total hourly price, such as "costing $0.0832/h"."""
     running = [instance for instance in instances if instance.state != "stopped"]
     if not running:
         return "stopped, so that only the disks cost money"
 
     prices_nano_usd = [snapshot.running_prices.get(_offering_of(instance), 0) for instance in running]
     if not all(prices_nano_usd):
-        return "at an unknown price"
+        return "cost unknown"
     # `fallback_price_region` names another region if this region's prices are not known.
     caveat = f" at the prices of {snapshot.fallback_price_region}" if snapshot.fallback_price_region else ""
-    return f"for ${sum(prices_nano_usd) / _NANO_USD_PER_USD:.4f}/h{caveat}"
+    return f"costing ${sum(prices_nano_usd) / _NANO_USD_PER_USD:.4f}/h{caveat}"

@@ -109,10 +109,11 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
         if _is_from_baked_image(cluster, node):
             bake_command = f"joinery bake --again {shell_quote(pool.node_class)}"
             bake_advice = f"then bake a new image, and wait until it is in use: `{bake_command}`; "
+        requested = pool.meta.annotations[names.KUBERNETES_VERSION].removeprefix("v")
         message = (
-            f"new node {node.name} has kubelet {node.kubelet_version} instead of "
-            f"{pool.meta.annotations[names.KUBERNETES_VERSION]}, so nodes at {node.kubelet_version} or later are not "
-            "upgraded; make sure that the package repository has the requested release, and that the image and "
+            f"new node {node.name} has kubelet {node.kubelet_version}, not the requested v{requested}; Joinery has "
+            f"stopped upgrading nodes at {node.kubelet_version} or later, because their replacements would be no "
+            "newer; make sure that the package repository has the requested release, and that the image and "
             f"userData of EC2NodeClass {pool.node_class} install no other kubelet; "
             f"{bake_advice}to try again: `joinery upgrade-nodes {shell_quote(pool_name)}`"
         )

@@ -83,7 +83,11 @@ def detect_pod_events(cluster: ClusterState, ignore_jobs_from: Mapping[ClaimUid,
         seen = _seen_now(previous, pods, claim.last_pod_event_at, now)
         seen_pods[claim.uid] = seen.encode()
         if seen.unwritten_event_at is not None:
-            reason = Reason("StatusChanged", f"the pods of node {node.name} have changed ({len(pods)} now)")
+            message = (
+                f"the set of pods on node {node.name} has changed, so Joinery restarts the node's consolidateAfter "
+                "timer; no action is needed"
+            )
+            reason = Reason("StatusChanged", message)
             actions.append(RecordPodEvent(reason=reason, claim=object_ref(claim.meta), at=seen.unwritten_event_at))
     return PodEvents(tuple(actions), seen_pods)
 

@@ -263,7 +263,7 @@ def test_the_pod_is_returned_once_requests_reach_its_replacement():
     plan = decide(replace(snapshot, now=decide(snapshot).next_at))
     (returned,) = (action for action in plan.actions if isinstance(action, a.ReturnPod))
     assert returned.reason.code == "ReplicasGathered"
-    assert returned.reason.message.startswith(f"a replica now runs on node {OTHER}")
+    assert f"ReplicaSet; a replica now runs on node {OTHER}" in returned.reason.message
 
 
 def test_a_pause_lets_the_hand_over_finish():

@@ -49,7 +49,7 @@ def test_no_eviction_while_another_pod_of_the_pdb_is_terminated_with_its_instanc
     assert removals(two_drains(replica("b", SECOND.id))) == [a.TerminateMachine, a.EvictPod]
     plan = two_drains(replica("a", FIRST.id, came_back=True), replica("b", SECOND.id))
     assert removals(plan) == [a.TerminateMachine]
-    assert f"default/web still counts a pod on node {FIRST.id}, which is about to go away" in str(plan.notices)
+    assert f"default/web still counts a pod that will soon stop (on node {FIRST.id})" in str(plan.notices)
 
 
 @pytest.mark.parametrize("on", [FIRST.id, "a-deleted-node"])

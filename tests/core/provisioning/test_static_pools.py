@@ -287,7 +287,7 @@ def test_static_node_is_launched_in_the_zone_of_a_volume_unless_min_values_forbi
 @pytest.mark.parametrize(("min_values", "kind"), [(None, "t3.large"), (2, "t3.medium")])
 def test_type_in_back_off_is_launched_only_if_min_values_need_it(min_values, kind) -> None:
     two = Requirement(names.INSTANCE_TYPE, "In", ("t3.medium", "t3.large"), min_values)
-    why, until = Reason("Avoided", "it did not join"), NOW + timedelta(hours=1)
+    why, until = Reason("Avoided", "instance i-00000000000000001 did not join"), NOW + timedelta(hours=1)
     failed = Backoff(3, NOW, until, why, pool=PoolName("fixed"), pool_generation=1, class_generation=1)
     configmap = StateConfigMap(stored=StoredState(backoffs={f"join/fixed/{ZONE_C}/t3.medium": failed}))
     plan = decide(world(static(1, requirements=(two,)), configmap=configmap))

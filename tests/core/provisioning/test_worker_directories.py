@@ -121,7 +121,7 @@ def test_node_whose_pod_reads_the_directory_is_replaced_only_by_one_that_has_it(
 )
 def test_pods_that_land_on_new_nodes_get_one_warning_with_the_selector(workers, constraint):
     [warning] = warnings(decide(site(own(1, replica("a")), own(2, replica("b")), workers=workers)))
-    assert f"give Deployment default/www {constraint}." in warning
+    assert f"give Deployment default/www {constraint};" in warning
 
 
 def test_warning_persists_after_a_rollout_and_is_cleared_when_the_pod_is_gone():

@@ -80,7 +80,7 @@ def _separation_reason(cluster: ClusterState, pod: Pod, replica_set: Workload) -
     else:
         outcome = "no replica has become ready on another node, so the move is canceled"
     message = (
-        f"{outcome}; Joinery had detached pod {pod.key} from its ReplicaSet to start a replica on another node, and "
-        "now reattaches it; the ReplicaSet then deletes any extra pod"
+        f"to spread replicas over nodes without downtime, Joinery had detached pod {pod.key} from its ReplicaSet; "
+        f"{outcome}; Joinery now reattaches the pod, and the ReplicaSet deletes any surplus pod; no action is needed"
     )
     return Reason(BackoffKind.SEPARATION.code, message)

@@ -18,8 +18,8 @@ def rollback_advice(cluster: ClusterState, replacement: Pod) -> list[str]:
     """Return how to bring the pod back to its old node, or nothing if that is gone."""
     node_name = _old_node_name(cluster, replacement)
     if any(node.name == node_name for node in workers_being_replaced(cluster)):
-        keep_node = f"to roll back, keep its old node: `joinery replace --undo {shell_quote(node_name)}`"
-        return [keep_node, *_reschedule_advice(replacement), *_stop_old_pod_advice(cluster, replacement)]
+        keep_node = f"keep the old node: `joinery replace --undo {shell_quote(node_name)}`"
+        return [*_rollback_steps(replacement, keep_node), *_stop_old_pod_advice(cluster, replacement)]
 
     claim = cluster.claim_of(node_name)
     instance = cluster.instance_of_claim(claim) if claim is not None else None
@@ -41,25 +41,29 @@ def _old_node_name(cluster: ClusterState, replacement: Pod) -> str:
 def _advice_after_canceled_drain(node_name: str, replacement: Pod) -> list[str]:
     if replacement.node_name == node_name:
         return []
-    return [f"its old node {node_name} accepts pods again", *_reschedule_advice(replacement)]
+    return [f"the old node {node_name} accepts pods again", *_rollback_steps(replacement)]
 
 
 def _advice_during_drain(cluster: ClusterState, claim: NodeClaim, node_name: str, replacement: Pod) -> list[str]:
-    clauses = [f"its old node {node_name} still runs"]
+    clauses = [f"the old node {node_name} still runs"]
     if can_undo_deletion(cluster, claim):
         undo_deletion = annotate("nodeclaim", claim.name, f"{names.UNDO_DELETION}=true")
-        clauses += [f"to roll back, first keep that node: {undo_deletion}", *_reschedule_advice(replacement)]
+        clauses += _rollback_steps(replacement, f"keep the old node: {undo_deletion}")
     if stop_advice := _stop_old_pod_advice(cluster, replacement):
         return clauses + stop_advice  # deleting the Node would not stop that pod
-    return [*clauses, f"to give up the old node and remove it instead: {delete_node_command('node', node_name)}"]
+    return [*clauses, f"or, to remove the old node without rolling back: {delete_node_command('node', node_name)}"]
 
 
-def _reschedule_advice(replacement: Pod) -> list[str]:
-    recreate = f"then recreate the pod: {delete_pod(replacement.meta.namespace, replacement.meta.name)}"
-    if not replacement.node_name:
-        return [recreate]
-    # Without the cordon, kube-scheduler may choose the same new node again.
-    return [f"cordon the new node: `kubectl cordon {shell_quote(replacement.node_name)}`", recreate]
+def _rollback_steps(replacement: Pod, *first_steps: str) -> list[str]:
+    """Return the steps of a rollback, numbered if there are several."""
+    steps = list(first_steps)
+    if replacement.node_name:
+        # Without the cordon, kube-scheduler may choose the same new node again.
+        steps.append(f"cordon the new node: `kubectl cordon {shell_quote(replacement.node_name)}`")
+    steps.append(f"recreate the pod: {delete_pod(replacement.meta.namespace, replacement.meta.name)}")
+    if len(steps) > 1:
+        steps = [f"({number}) {step}" for number, step in enumerate(steps, start=1)]
+    return [f"to roll back, {steps[0]}", *steps[1:]]
 
 
 def _stop_old_pod_advice(cluster: ClusterState, replacement: Pod) -> list[str]:

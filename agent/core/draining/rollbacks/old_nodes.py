@@ -80,7 +80,7 @@ class _FixedWorker(NamedTuple):
     def retry_advice(self) -> str | None:
         return (
             f"`joinery replace {shell_quote(self.node.name)}`; "
-            f"or keep the node permanently: `joinery replace --undo {shell_quote(self.node.name)}`"
+            f"or cancel the replacement and keep the node: `joinery replace --undo {shell_quote(self.node.name)}`"
         )
 
 

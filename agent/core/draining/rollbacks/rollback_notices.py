@@ -14,7 +14,7 @@ from agent.model.reasons import Reason
 def describe_rollback(cluster: ClusterState, node: Node) -> str:
     """Return a message if the node is not removed because a pod was rolled back to it, else ""."""
     cause = claim_or_node_meta(cluster, node).annotations.get(names.REPLICA_RETURN_REASON)
-    return f"node {node.name} is kept so that its pod can run there again, because {cause}" if cause else ""
+    return f"node {node.name} is kept so that a pod evicted from it can move back, because {cause}" if cause else ""
 
 
 def notices(cluster: ClusterState) -> Iterator[Notice]:

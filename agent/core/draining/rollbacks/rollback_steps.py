@@ -121,8 +121,8 @@ def _clean_ups(cluster: ClusterState, changed_claims: Collection[str]) -> Iterat
         if phase_of(cluster, node) is Phase.NOT_BEGUN:
             continue
         message = (
-            f"Joinery no longer keeps node {node.name} for a pod that failed to start elsewhere, because you asked "
-            "for another try or the node is empty; the node can be drained again"
+            f"node {node.name} can be drained again; Joinery had canceled its drain, because an evicted pod could not "
+            "start on another node"
         )
         reason = Reason(MOVE_UNDONE, message)
         if (action := old_node_operations(cluster, node).clean_up(reason, changed_claims)) is not None:

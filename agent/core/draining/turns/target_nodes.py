@@ -33,7 +33,7 @@ def _describe_wait(cluster: ClusterState, drain: Drain, pod: Pod) -> str:
     message = (
         f"pod {pod.key} has no other node to run on: {failure}"
         if failure
-        else f"pod {pod.key} needs a new node to be ready for it"
+        else f"pod {pod.key} is waiting for a new node to become Ready"
     )
     if launch_error := drain.placements.launch_errors.get(pod.key):
         message += f", but EC2 rejected the launch: {launch_error}"

@@ -104,8 +104,9 @@ def data_left_behind_warnings(cluster: ClusterState) -> Iterator[Notice]:
         message = (
             f"pod {pod.key} now runs on node {pod.node_name}, but its hostPath files are still on node "
             f"{old_node_name}. To move the pod back, give its template the nodeSelector {names.HOSTNAME}={hostname}. "
-            "If you have copied the files, select the new node instead. If you do not need the files, allow their "
-            f"loss: {mark_disposable_commands(cluster, [pod])}"
+            "If you have copied the files to the new node, use that node's hostname in the nodeSelector. If you do not "
+            "need the files, now or after later moves, mark the workload's data as disposable: "
+            f"{mark_disposable_commands(cluster, [pod])}"
         )
         owner = top_owner(cluster.snapshot, pod)
         yield Notice(owner.kind, owner.name, Reason("DataLeftBehind", message), owner.namespace, owner.uid)

@@ -75,10 +75,10 @@ def _missing_directory_warning(cluster: ClusterState, reader: DirectoryReader, p
     else:
         constraint = f"a required node affinity for {names.HOSTNAME} In [{', '.join(hostnames)}]"
     message = (
-        f"pod {pod.key} reads hostPath {reader.directory} on node {pod.node_name}, which probably lacks the files "
-        f"that your own node {min(node.name for node in workers)} has there. To keep the pod with its files, give "
-        f"{reader.owner} {constraint}. Or create the files in the EC2NodeClass's userData; "
-        f"{opt_out_advice(cluster, pod)}"
+        f"pod {pod.key} runs on node {pod.node_name}, which probably lacks the files in hostPath {reader.directory} "
+        f"that its workload read on the old node {min(node.name for node in workers)}. Choose one fix: (1) to run the "
+        f"pod where the files are, give {reader.owner} {constraint}; (2) create the files in the EC2NodeClass's "
+        f"userData; (3) {opt_out_advice(cluster, pod)}"
     )
     owner = top_owner(cluster.snapshot, pod)
     return Notice(owner.kind, owner.name, Reason(_RECORD_KIND.code, message), owner.namespace, owner.uid)

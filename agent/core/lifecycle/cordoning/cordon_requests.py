@@ -32,7 +32,15 @@ _PRECEDENCE: Final = (
     CordonReason.START,
 )
 """If several rules want a node cordoned, the first of these wins."""
-assert set(_PRECEDENCE) == set(CordonReason)
+_PURPOSE_DESCRIPTIONS: Final = {
+    CordonReason.DRAIN: "a drain",
+    CordonReason.SWITCHOVER: "an operator to move its pods off the node",
+    CordonReason.ROLLBACK: "moving a pod that could not start there back to its old node",
+    CordonReason.REPLACE: "the node's replacement",
+    CordonReason.BOOKING: "reserving the node for a ProvisioningRequest",
+    CordonReason.START: "reserving the new node for the pods that it was launched for",
+}
+assert set(_PRECEDENCE) == set(_PURPOSE_DESCRIPTIONS) == set(CordonReason)
 
 
 class CordonState(IntEnum):
@@ -108,7 +116,9 @@ def uncordon_request_for(node: Node, claim: NodeClaim | None, requests: CordonRe
         request = requests.get(purpose, {}).get(node.name)
         if request is not None:
             return request
-    message = f"Joinery uncordons node {node.name}, because the reason for which it cordoned the node has ended"
+    message = f"Joinery uncordons node {node.name}, because it no longer needs to keep pods off it"
+    if (ended := cordon_reason_of(node, claim)) is not None:
+        message += f"; the cordon was for {_PURPOSE_DESCRIPTIONS[ended]}"
     return request_uncordon(Reason("Opened", message))
 
 
