@@ -5,13 +5,15 @@ Nothing here reads a clock, does I/O or logs. ``agent.wire``, ``agent.manifests`
 
 A decision turns a ``Snapshot`` into a ``Plan``, so start with ``inputs`` and ``plan``. The rest are their parts:
 
-* Objects: ``kubernetes``, ``ec2``, ``volumes``, ``devices``, ``scheduling_constraints``, and one module for each
-  optional feature, such as ``baking`` or ``capacity_buffers``.
+* Objects: ``kubernetes``, ``ec2``, ``volumes``, ``devices``, ``scheduling_constraints``, and for optional features
+  ``baking``, ``capacity_buffers``, ``node_overlays``, ``provisioning_requests`` and ``target_groups``.
+* Facts about EC2: ``catalog``, ``burstable``, ``vcpu_quotas``, ``disk_encryption`` and ``userdata_paths``.
+* Records about pods: ``pod_changes`` and ``pod_wait_times``.
 * Outputs: ``actions`` and ``reasons``.
 * Keys of labels, annotations, taints and tags: ``names`` and ``labels``.
 * Units: ``resources``, ``quantity``, ``durations`` and ``times``. Prices are integers, in nano-dollars (10^-9 USD) per
   hour, so that they add up exactly.
-* Text for users: ``messages``, ``user_messages`` and ``commands``.
+* Text for users: ``messages``, ``user_messages`` and ``commands``. ``urls`` removes secrets from it.
 
 Before you change a Struct:
 

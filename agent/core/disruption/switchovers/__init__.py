@@ -1,1 +1,4 @@
-"""Lets an operator move its protected pods off a node. Start with ``cordon_for_database_operators``."""
+"""Lets an operator move its protected pods off a node.
+
+Start with ``cordon_for_database_operators``. ``ongoing_attempts`` follows each node that it has cordoned.
+"""
