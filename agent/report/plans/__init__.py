@@ -8,6 +8,6 @@ A *plan* is what Joinery would launch and disrupt for a *snapshot* of the cluste
 * `joinery explain`: ``explain``.
 * `joinery workloads`: ``workloads_summary`` has the default screen and that of -v, and ``workloads_table`` has the wide
   table and the JSON. ``low_memory_requests`` adds a section.
-* `joinery types`: ``instance_types``.
+* `joinery types`: ``instance_types``, and ``bundled_prices``, which `joinery plan` shares.
 * ``cpu_credits`` computes what T instances pay for extra CPU, for `joinery cost` and `joinery replace`.
 """

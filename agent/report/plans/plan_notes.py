@@ -3,21 +3,17 @@
 A plan's table says what Joinery would launch, but not what may make that misleading: pods without memory requests,
 prices that are only estimates, T instances that cost more under load, or limits that would slow the daemon down. Each
 such caveat becomes one note, which is a message without a capital letter or a period.
-
-``notes`` is the entry point. ``bundled_price_notes`` adds notes for a plan that uses Joinery's bundled prices.
 """
 
 import math
 from collections.abc import Iterable, Iterator
 
-from agent.aws.bundled_instance_types import load_bundled_catalog
-from agent.aws.catalog_for_manifests import BundledInstanceTypes
 from agent.core.forecast.limits_above_node_memory import describe_limit_above_node_memory, node_memory_by_pod
 from agent.core.forecast.missing_requests import describe_missing_requests, pods_without_memory_request
 from agent.core.lifecycle.nodepool_status import is_joinery_paused
 from agent.core.memory_usage.effective_requests import describe_effective_request, with_used_memory
 from agent.core.provisioning.node_templates import MIN_NODE_MEMORY_MIB, is_too_small
-from agent.core.scheduling.requirements import Requirements, normalize_label_key, type_labels
+from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.burstable import BASELINE_PERCENT_BY_SIZE, SURPLUS_NANO_USD, has_unknown_credits, t2_baseline_percent
@@ -35,29 +31,6 @@ _SETTING_BY_REASON_CODE = {
     "MaxPricePerHour": "maxPricePerHour",
 }
 """The reason codes of pods that are unschedulable because of a limit of the daemon, and the setting for that limit."""
-
-
-def bundled_price_notes(shipped: BundledInstanceTypes, pools: Iterable[NodePool]) -> Iterator[str]:
-    """Yield notes on the instance types, prices and zones of a plan that uses the data bundled with Joinery."""
-    table = shipped.table
-    prices = "exact for on-demand"
-    if not table.exact:
-        prices = f"approximate, because prices of {load_bundled_catalog().region} are used for {table.region}"
-    yield (
-        f"using the instance types and prices that come with Joinery (as of {table.date}; {prices}); "
-        "spot is priced as on-demand, the most that it can cost; to use other types and prices, pass --catalog"
-    )
-    if shipped.assumed:
-        yield f"no zones are specified, so {', '.join(shipped.zones)} are assumed"
-    elif not all(_names_zones(pool) for pool in pools):
-        yield (
-            f"NodePools without a zone requirement are assumed to use {', '.join(shipped.zones)}, because your input "
-            "names no other zone"
-        )
-
-
-def _names_zones(pool: NodePool) -> bool:
-    return any(normalize_label_key(requirement.key) in {names.ZONE, names.ZONE_ID} for requirement in pool.requirements)
 
 
 def notes(snapshot: Snapshot, plan: Plan, daemon_limits: DecisionSettings) -> Iterator[str]:
