@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.provisioning.pod_assignment.domain_choice import place_group
-from agent.core.provisioning.pod_assignment.placer import Drain, PodPlacer
+from agent.core.provisioning.pod_assignment.placer import DrainOutcome, PodPlacer
 from agent.core.provisioning.topology_domains.finder import DomainFinder
 from agent.core.scheduling.existing_nodes.node import ExistingNode
 from agent.model.names import PodKey
@@ -53,7 +53,7 @@ def simulate_drains(
     return drained
 
 
-def _record_arrivals(pods_by_node: defaultdict[str, _PodsByGroup], drain: Drain) -> None:
+def _record_arrivals(pods_by_node: defaultdict[str, _PodsByGroup], drain: DrainOutcome) -> None:
     """Add the moved pods to their targets, so that they move again if a target is drained later."""
     for move in drain.moves:
         # Even an undone move adds its group, and so affects the order in which the target's groups are placed later.

@@ -35,7 +35,7 @@ from agent.model.names import ClaimName, ClassName, PoolName
 from agent.model.resources import ALLOCATION_RESOURCE_PREFIX, DEVICE_RESOURCE_PREFIX, ZERO, Resources
 
 
-class DeviceCapacity:
+class DeviceCapacityTranslator:
     """Makes copies of one snapshot's objects that have their devices as resources."""
 
     def __init__(self, cluster: ClusterState, index: DeviceIndex, supply: DeviceSupply) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from agent.core.disruption_blockers.blocker import BlockerKind, DisruptionBlocker
-from agent.core.disruption_blockers.budget_usage import NodeState, ignored_states, usage_by_pool
+from agent.core.disruption_blockers.budget_usage import BudgetState, ignored_states, usage_by_pool
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.nodepool_budgets import Allowance, allowed_disruptions, next_budget_change
 from agent.core.draining.workloads.awaited_replacements import consolidation_paused_until
@@ -38,7 +38,7 @@ class BudgetTracker:
 
     def count_disruption(self, pool: NodePool) -> None:
         """Count one more node of the pool as disrupted by this plan."""
-        self._usage_by_pool[pool.name].count_by_state[NodeState.BEING_REMOVED] += 1
+        self._usage_by_pool[pool.name].count_by_state[BudgetState.BEING_REMOVED] += 1
 
     def allowed(self, pool: NodePool, reason: ReasonCode, *, is_ready: bool = True) -> Allowance:
         """Return how many more nodes of the pool may be disrupted, by its budgets and the pause of consolidation.

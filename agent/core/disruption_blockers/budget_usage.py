@@ -1,7 +1,7 @@
 """Finds the nodes that count against their NodePool's disruption budgets.
 
 As in Karpenter, those are the nodes that are being removed or are NotReady. Joinery adds exceptions, so that one node
-that cannot be removed does not freeze its whole pool. Each node that may count has exactly one ``NodeState``, and
+that cannot be removed does not freeze its whole pool. Each node that may count has exactly one ``BudgetState``, and
 ``ignored_states`` says which states a reason for disruption does not count.
 """
 
@@ -21,7 +21,7 @@ from agent.model.names import PoolName
 from agent.model.reasons import ReasonCode
 
 
-class NodeState(IntEnum):
+class BudgetState(IntEnum):
     """Why a node counts against budgets."""
 
     BEING_REMOVED = auto()
@@ -36,20 +36,20 @@ class NodeState(IntEnum):
     """Like ``UNREADY``, but for long enough to be repaired."""
 
 
-def ignored_states(reason: ReasonCode, *, is_ready: bool) -> set[NodeState]:
+def ignored_states(reason: ReasonCode, *, is_ready: bool) -> set[BudgetState]:
     """Return the states that do not count against the disruption of a Ready or NotReady node for this reason."""
     policy = policy_of(reason)
-    ignored: set[NodeState] = set()
+    ignored: set[BudgetState] = set()
     if policy.ignores_stuck_drains:
-        ignored.add(NodeState.STUCK_DRAINING)
+        ignored.add(BudgetState.STUCK_DRAINING)
     if policy.urgency is Urgency.REPAIR:
         # A repair cannot wait for other nodes' pods, and NotReady nodes would block their own repair.
-        ignored |= {NodeState.AWAITING_PODS, NodeState.UNREADY, NodeState.LONG_UNREADY}
+        ignored |= {BudgetState.AWAITING_PODS, BudgetState.UNREADY, BudgetState.LONG_UNREADY}
     # Repairs stop if too large a share of a pool is unhealthy. That limit shapes the budget for empty nodes:
     # * Removing a Ready one raises the share. So NotReady nodes count, but only until they are due for repair.
     # * Removing a NotReady one would evade the limit. So in that case all NotReady nodes count.
     if policy.budget_reason == "Empty" and is_ready:
-        ignored.add(NodeState.LONG_UNREADY)
+        ignored.add(BudgetState.LONG_UNREADY)
     return ignored
 
 
@@ -58,7 +58,7 @@ class PoolUsage(msgspec.Struct):
 
     total: int = 0
     """Its initialized nodes, of which percentages are taken."""
-    count_by_state: Counter[NodeState] = msgspec.field(default_factory=Counter)
+    count_by_state: Counter[BudgetState] = msgspec.field(default_factory=Counter)
     stuck_node: str = ""
     """For messages: the first node that has counted for ``STUCK_NODE_TIMEOUT``, or "" if none has."""
 
@@ -81,7 +81,7 @@ def usage_by_pool(cluster: ClusterState) -> defaultdict[PoolName, PoolUsage]:
     return usages
 
 
-def _state_of(cluster: ClusterState, claim: NodeClaim) -> NodeState | None:
+def _state_of(cluster: ClusterState, claim: NodeClaim) -> BudgetState | None:
     """Return the state of the NodeClaim's node, or None if it counts against no budget."""
     if is_exempt_from_budgets(cluster, claim):
         return None  # its drain may go on waiting without harm, for example for a Job to finish
@@ -93,16 +93,16 @@ def _state_of(cluster: ClusterState, claim: NodeClaim) -> NodeState | None:
         return None
     if find_data_blocker(cluster, node) is not None:
         return None  # its data blocks its repair until the user acts, which must not freeze the whole pool
-    return NodeState.LONG_UNREADY if is_long_unready(node, cluster.snapshot.now) else NodeState.UNREADY
+    return BudgetState.LONG_UNREADY if is_long_unready(node, cluster.snapshot.now) else BudgetState.UNREADY
 
 
-def _state_of_removal(cluster: ClusterState, claim: NodeClaim) -> NodeState:
+def _state_of_removal(cluster: ClusterState, claim: NodeClaim) -> BudgetState:
     if _is_stuck(cluster, claim):
         is_draining = claim.meta.deleted_at is not None
-        return NodeState.STUCK_DRAINING if is_draining and not is_under_repair(claim) else NodeState.BEING_REMOVED
+        return BudgetState.STUCK_DRAINING if is_draining and not is_under_repair(claim) else BudgetState.BEING_REMOVED
     if is_exempt_from_repair_budget(cluster, claim):
-        return NodeState.AWAITING_PODS
-    return NodeState.BEING_REMOVED
+        return BudgetState.AWAITING_PODS
+    return BudgetState.BEING_REMOVED
 
 
 def _is_being_removed(cluster: ClusterState, claim: NodeClaim) -> bool:

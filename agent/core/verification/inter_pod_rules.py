@@ -20,7 +20,7 @@ from agent.core.scheduling.requirements import normalize_label_key
 from agent.core.scheduling.selector_index import SelectorIndex
 from agent.core.verification.planned_nodes import PlannedNode
 from agent.core.verification.pod_selection import NamespaceResolver, PodSelection, is_selected
-from agent.core.verification.spread_domains import NodeFilter, SpreadDomains
+from agent.core.verification.spread_domains import NodeInclusionPolicy, SpreadDomains
 from agent.model.kubernetes import Pod
 from agent.model.scheduling_constraints import PodAffinityTerm
 
@@ -34,7 +34,7 @@ class PodCounts(msgspec.Struct):
     """By domain. Never store a 0: the checks take every key for a domain that has such a pod."""
 
 
-class SpreadCounts(PodCounts, kw_only=True):
+class EligiblePodCounts(PodCounts, kw_only=True):
     """The table of a spread constraint. It ignores terminating pods, and those on nodes that are not eligible."""
 
     eligible_nodes: frozenset[str]
@@ -58,7 +58,7 @@ class OwnerCounts(msgspec.Struct):
 class Spread(NamedTuple):
     """One topology spread constraint with ``whenUnsatisfiable: DoNotSchedule``."""
 
-    table: SpreadCounts
+    table: EligiblePodCounts
     selects_itself: bool
     max_skew: int
     min_domains: int
@@ -118,7 +118,7 @@ class RuleBuilder:
         self._spread_domains = SpreadDomains(inputs, nodes)
 
         self._tables: dict[tuple[str, PodSelection], PodCounts] = {}
-        self._spread_tables: dict[tuple[str, PodSelection, NodeFilter], SpreadCounts] = {}
+        self._spread_tables: dict[tuple[str, PodSelection, NodeInclusionPolicy], EligiblePodCounts] = {}
         self._owner_tables: dict[tuple[str, PodSelection], OwnerCounts] = {}
 
         # Replicas have equal labels and rules, so these caches make the work depend on the number of workloads.
@@ -190,10 +190,12 @@ class RuleBuilder:
     def _owner_table(self, topology_key: str, selection: PodSelection) -> OwnerCounts:
         return self._owner_tables.setdefault((topology_key, selection), OwnerCounts(topology_key, selection))
 
-    def _spread_table(self, topology_key: str, selection: PodSelection, node_filter: NodeFilter) -> SpreadCounts:
+    def _spread_table(
+        self, topology_key: str, selection: PodSelection, node_filter: NodeInclusionPolicy
+    ) -> EligiblePodCounts:
         table = self._spread_tables.get((topology_key, selection, node_filter))
         if table is None:
-            table = self._spread_tables[topology_key, selection, node_filter] = SpreadCounts(
+            table = self._spread_tables[topology_key, selection, node_filter] = EligiblePodCounts(
                 topology_key,
                 selection,
                 eligible_nodes=self._spread_domains.eligible_nodes(node_filter),
@@ -211,7 +213,7 @@ class RuleBuilder:
         for constraint in constraints:
             key = normalize_label_key(constraint.topology_key)
             selection: PodSelection = ((constraint.selector, frozenset({pod.meta.namespace})),)
-            node_filter = NodeFilter(
+            node_filter = NodeInclusionPolicy(
                 topology_keys=all_keys,
                 node_affinity=node_affinity(pod) if constraint.honor_affinity and has_node_affinity else None,
                 tolerations=pod.tolerations if constraint.honor_taints else None,

@@ -20,7 +20,7 @@ _OFFERING_KEYS: Final = frozenset({names.ZONE, names.ZONE_ID, names.CAPACITY_TYP
 """The topology keys whose possible values are known from EC2's offerings."""
 
 
-class NodeFilter(NamedTuple):
+class NodeInclusionPolicy(NamedTuple):
     """Which nodes a spread constraint takes into account."""
 
     topology_keys: frozenset[str]
@@ -40,23 +40,23 @@ class NodeFilter(NamedTuple):
 
 
 class SpreadDomains:
-    """Finds the nodes and domains for a ``NodeFilter``, and caches them."""
+    """Finds the nodes and domains for a ``NodeInclusionPolicy``, and caches them."""
 
     def __init__(self, inputs: SchedulingInput, nodes: Mapping[str, PlannedNode]) -> None:
         self._nodes = nodes
         self._pools = inputs.pools
         self._instance_types = inputs.instance_types
-        self._eligible_nodes_cache: dict[NodeFilter, frozenset[str]] = {}
-        self._domains_cache: dict[tuple[str, NodeFilter], frozenset[str]] = {}
+        self._eligible_nodes_cache: dict[NodeInclusionPolicy, frozenset[str]] = {}
+        self._domains_cache: dict[tuple[str, NodeInclusionPolicy], frozenset[str]] = {}
 
-    def eligible_nodes(self, node_filter: NodeFilter) -> frozenset[str]:
+    def eligible_nodes(self, node_filter: NodeInclusionPolicy) -> frozenset[str]:
         """Return the names of the nodes that pass the filter."""
         if node_filter not in self._eligible_nodes_cache:
             node_names = frozenset(node.name for node in self._nodes.values() if node_filter.accepts(node))
             self._eligible_nodes_cache[node_filter] = node_names
         return self._eligible_nodes_cache[node_filter]
 
-    def domains(self, topology_key: str, node_filter: NodeFilter) -> frozenset[str]:
+    def domains(self, topology_key: str, node_filter: NodeInclusionPolicy) -> frozenset[str]:
         """Return the domains that have an eligible node that is not being disrupted, or that could get a new node."""
         cache_key = (topology_key, node_filter)
         if cache_key not in self._domains_cache:
@@ -68,7 +68,7 @@ class SpreadDomains:
             self._domains_cache[cache_key] = frozenset(domains)
         return self._domains_cache[cache_key]
 
-    def _launchable_domains(self, topology_key: str, node_filter: NodeFilter) -> set[str]:
+    def _launchable_domains(self, topology_key: str, node_filter: NodeInclusionPolicy) -> set[str]:
         """Return the zones, zone IDs or capacity types in which a NodePool could launch a node that passes the filter.
 
         The result is empty for any other topology key.
@@ -89,7 +89,7 @@ class SpreadDomains:
         return {domain for domain in domains if any(term.get(topology_key).allows(domain) for term in terms)}
 
 
-def _can_launch_for(pool: NodePool, pool_requirements: Requirements, node_filter: NodeFilter) -> bool:
+def _can_launch_for(pool: NodePool, pool_requirements: Requirements, node_filter: NodeInclusionPolicy) -> bool:
     """Return whether the pool could launch a node that passes the filter's node affinity and tolerations."""
     is_static = pool.replicas is not None  # it keeps a fixed number of nodes, and launches none for pods
     if is_static or pool_requirements.conflicting_key is not None:

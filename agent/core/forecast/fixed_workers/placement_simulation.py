@@ -67,7 +67,7 @@ class Target:
         return self.zone if topology_key == names.ZONE else self.node.name
 
 
-class Assignment(NamedTuple):
+class PodPlacement(NamedTuple):
     """A moving pod, and the node on which the simulation has put it."""
 
     pod: Pod
@@ -158,8 +158,8 @@ class Simulation:
     def target_of(self, pod: Pod) -> Target:
         return self.targets[self.target_name_by_pod[pod.key]]
 
-    def assignments(self) -> list[Assignment]:
-        return [Assignment(self._pods[key], self.targets[name]) for key, name in self.target_name_by_pod.items()]
+    def assignments(self) -> list[PodPlacement]:
+        return [PodPlacement(self._pods[key], self.targets[name]) for key, name in self.target_name_by_pod.items()]
 
     def fork(self) -> Simulation:
         """Return a copy whose pods can be reassigned without changing this simulation."""

@@ -26,7 +26,7 @@ type Group = Sequence[str]
 """The names of the candidates that have the same taints, the most expensive first."""
 
 
-class Selection:
+class WorkerSelection:
     """The fixed nodes to remove, and why the others are kept. At all times, it is safe to remove ``selected``."""
 
     def __init__(

@@ -37,7 +37,7 @@ class Passed(NamedTuple):
     start: NodeStartTime
 
 
-class Failed(NamedTuple):
+class ImageFailed(NamedTuple):
     """The baked image is at fault."""
 
     why: str
@@ -63,7 +63,9 @@ def deadline_of(claim: NodeClaim) -> datetime | None:
     return expires_at - TEST_NODE_EXPIRY_MARGIN if expires_at is not None else None
 
 
-def outcome_of(cluster: ClusterState, claim: NodeClaim, base_image: Image) -> Passed | Failed | Inconclusive | None:
+def outcome_of(
+    cluster: ClusterState, claim: NodeClaim, base_image: Image
+) -> Passed | ImageFailed | Inconclusive | None:
     """Return how the test of this test node has ended, or None while it is running."""
     is_base_image = claim.tested_image == base_image.id
     requested_at = requested_by_this_process_at(cluster, claim)
@@ -74,7 +76,7 @@ def outcome_of(cluster: ClusterState, claim: NodeClaim, base_image: Image) -> Pa
     if failure := _why_test_failed(cluster, claim):
         if requested_at is None:
             return Inconclusive(_DAEMON_RESTARTED)
-        return Inconclusive(failure) if is_base_image else Failed(failure)
+        return Inconclusive(failure) if is_base_image else ImageFailed(failure)
     # This comes last, because a node that has failed is usually being removed too.
     cause = _why_test_was_aborted(cluster, claim)
     return Inconclusive(cause) if cause else None

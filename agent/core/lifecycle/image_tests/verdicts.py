@@ -24,7 +24,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.core.lifecycle.image_tests import start_times
-from agent.core.lifecycle.image_tests.outcomes import Failed, Inconclusive, Passed, outcome_of
+from agent.core.lifecycle.image_tests.outcomes import ImageFailed, Inconclusive, Passed, outcome_of
 from agent.core.lifecycle.image_tests.start_failures import why_any_start_failed
 from agent.core.state.cluster import ClusterState
 from agent.model.baking.inventory import BakedImage
@@ -78,7 +78,7 @@ def with_test_result(cluster: ClusterState, record: BakeRecord, claim: NodeClaim
             record = start_times.with_starts(record, [start], tested_image_id=image_id)
             record = _with_test_ended(record, claim, now)
             return record if image_id == base_image.id else _with_speed_verdict(record, image_id, now)
-        case Failed(why):
+        case ImageFailed(why):
             return _rejected(_with_test_ended(record, claim, now), image_id, why, now)
         case Inconclusive(why):
             return with_inconclusive_test(record, claim, why, now)

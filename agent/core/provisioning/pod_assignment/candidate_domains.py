@@ -16,7 +16,7 @@ from itertools import islice
 
 import msgspec
 
-from agent.core.provisioning.pod_assignment.placer import Assignment, Attempt, PodPlacer
+from agent.core.provisioning.pod_assignment.placer import Assignment, LaunchAttempt, PodPlacer
 from agent.core.provisioning.topology_domains.finder import DomainFinder, DomainOfferings
 from agent.core.provisioning.topology_domains.spread_filters import FutureNodes
 from agent.core.scheduling.equivalent_pods import PodGroup
@@ -140,7 +140,7 @@ def candidate_domains(turn: GroupTurn) -> list[CandidateDomain]:
     # The highest NodePool weight comes first, so each domain gets the offerings of the highest one that has any there.
     for offerings_by_domain in turn.domain_finder.launchable_for(turn.group, turn.level, topology_keys):
         for values, offerings in offerings_by_domain.items():
-            if failed and Attempt(turn.group_index, turn.level, offerings.weight_rank, values) in failed:
+            if failed and LaunchAttempt(turn.group_index, turn.level, offerings.weight_rank, values) in failed:
                 continue
             domain = candidates.setdefault(values, CandidateDomain(topology_keys, values, []))
             if domain.offerings is None:

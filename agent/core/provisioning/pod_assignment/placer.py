@@ -55,7 +55,7 @@ class NodeChange(NamedTuple):
     previous_host: HostState
 
 
-class Drain(NamedTuple):
+class DrainOutcome(NamedTuple):
     """The outcome of ``PodPlacer.try_drain``."""
 
     succeeded: bool
@@ -63,7 +63,7 @@ class Drain(NamedTuple):
     """The pods that found another node. If the drain failed, these moves have been undone."""
 
 
-class Attempt(NamedTuple):
+class LaunchAttempt(NamedTuple):
     """An attempt to get new nodes for a group in one domain, from the NodePools of one weight."""
 
     group_index: int
@@ -89,7 +89,7 @@ class PodPlacer(msgspec.Struct):
     """The pods that were placed on existing nodes."""
     placement_order: dict[PodKey, None] = {}
     """An ordered set of all assigned pods, whether on existing or new nodes, in the order of their assignment."""
-    failed_attempts: set[Attempt] = set()
+    failed_attempts: set[LaunchAttempt] = set()
     new_node_tally: defaultdict[NodeDomains, int] = msgspec.field(default_factory=lambda: defaultdict(int))
     """How many pods were ever assigned to new nodes in each domain, even if unassigned since. It only breaks ties."""
     _drain_moves: list[NodeChange] | None = None
@@ -172,7 +172,7 @@ class PodPlacer(msgspec.Struct):
 
     def try_drain(
         self, node: ExistingNode, pods_by_group: Mapping[int, Sequence[PodKey]], place_waiting: Callable[[int], None]
-    ) -> Drain:
+    ) -> DrainOutcome:
         """Move all of the node's pods to other existing nodes, or none. After a success, the node takes no more pods.
 
         No pod may be waiting before, and none is afterward. ``place_waiting`` is called with each group's index, and
@@ -186,7 +186,7 @@ class PodPlacer(msgspec.Struct):
         self._drain_moves = None
         if not succeeded:
             self._undo([*removals, *moves])
-        return Drain(succeeded, moves)
+        return DrainOutcome(succeeded, moves)
 
     def _place_again(self, group_index: int, keys: Sequence[PodKey], place_waiting: Callable[[int], None]) -> bool:
         """Offer these pods to ``place_waiting``, and return whether it placed them all. None is left waiting."""
@@ -242,7 +242,7 @@ class PodPlacer(msgspec.Struct):
         """Keep the group from getting this assignment again, because packing found no node for its pods."""
         weight_rank = assignment.domain_offerings.weight_rank
         self.failed_attempts.add(
-            Attempt(assignment.group_index, assignment.level, weight_rank, assignment.domain_values)
+            LaunchAttempt(assignment.group_index, assignment.level, weight_rank, assignment.domain_values)
         )
 
     def forget_failed_attempts(self) -> None:

@@ -21,7 +21,7 @@ import msgspec
 from agent.core.scheduling.equivalent_pods import PodRules
 from agent.core.scheduling.preference_relaxation import PreferenceLevel
 from agent.core.scheduling.topology.spread_counts import SpreadCounts
-from agent.core.scheduling.topology.tables import ALL_NODES, PodCounts, TableEntry, Topology
+from agent.core.scheduling.topology.tables import ALL_NODES, AffinityCounts, TableEntry, Topology
 from agent.model import names
 
 NodeDomains = tuple[str | None, ...]
@@ -46,7 +46,7 @@ class AffinityRule(msgspec.Struct, frozen=True):
 
     key_index: int | None
     """The index of its topology key in ``TopologyRules.keys``, or None for the hostname."""
-    table: PodCounts
+    table: AffinityCounts
     selector: int
 
 
@@ -77,11 +77,11 @@ class TopologyRules(msgspec.Struct, frozen=True):
     spread: tuple[SpreadRule, ...]
     """The pods' own spread constraints."""
     affinity: tuple[AffinityRule, ...]
-    avoided_tables: tuple[KeyedTable[PodCounts], ...]
+    avoided_tables: tuple[KeyedTable[AffinityCounts], ...]
     """The tables of the pods with which these pods must not share a domain."""
-    counting_tables: tuple[KeyedTable[PodCounts], ...]
+    counting_tables: tuple[KeyedTable[AffinityCounts], ...]
     """The affinity and anti-affinity tables that count these pods once they are placed."""
-    counting_hostname_tables: tuple[PodCounts, ...]
+    counting_hostname_tables: tuple[AffinityCounts, ...]
     """The same for the hostname, where the only domain is ``ALL_NODES``."""
     counting_spreads: tuple[KeyedTable[SpreadCounts], ...]
     """The table of each spread constraint that counts these pods, including other pods' constraints."""
@@ -205,14 +205,14 @@ class TopologyRules(msgspec.Struct, frozen=True):
         return tuple(entries)
 
 
-def _pods_in(table: PodCounts | SpreadCounts, domain: str | None) -> int:
+def _pods_in(table: AffinityCounts | SpreadCounts, domain: str | None) -> int:
     """Return the pod count of a node's domain. A node that lacks the label is in no domain, not even in that of ""."""
     return 0 if domain is None else table.counts.get(domain, 0)
 
 
 def _avoided_tables(
     pod_rules: PodRules, level: PreferenceLevel, topology: Topology, index_by_key: Mapping[str, int]
-) -> Iterator[KeyedTable[PodCounts]]:
+) -> Iterator[KeyedTable[AffinityCounts]]:
     """Yield the tables of the pods to avoid.
 
     Anti-affinity works both ways. If web has one to db, then web avoids the pods that it selects, and db avoids the
@@ -227,7 +227,7 @@ def _avoided_tables(
 
 def _counting_tables(
     pod_rules: PodRules, level: PreferenceLevel, topology: Topology, index_by_key: Mapping[str, int]
-) -> Iterator[KeyedTable[PodCounts]]:
+) -> Iterator[KeyedTable[AffinityCounts]]:
     """Yield the tables that count these pods: as selected by any pod's terms, and as repelling by their own."""
     for key, selector in topology.terms_selecting(pod_rules):
         yield KeyedTable(index_by_key[key], topology.pods_selected_by(key, selector))

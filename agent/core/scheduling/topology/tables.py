@@ -37,7 +37,7 @@ ALL_NODES: Final = "<all nodes>"
 """The only domain in a table for the hostname. Such a table only shows whether a matching pod exists on any node."""
 
 
-class PodCounts(msgspec.Struct, frozen=True, eq=False):
+class AffinityCounts(msgspec.Struct, frozen=True, eq=False):
     """A table for affinity or anti-affinity. It is equal only to itself, whatever its counts."""
 
     counts: DomainCounts = {}
@@ -74,9 +74,9 @@ class Topology(msgspec.Struct):
     """For each selector, the topology keys other than the hostname by which its pods are counted."""
     hostname_selectors: set[SelectorId]
     """The selectors that are used in host ports, or in rules about the hostname."""
-    _selected: defaultdict[Term, PodCounts] = msgspec.field(default_factory=lambda: defaultdict(PodCounts))
+    _selected: defaultdict[Term, AffinityCounts] = msgspec.field(default_factory=lambda: defaultdict(AffinityCounts))
     """Counts the pods that a term selects."""
-    _repelling: defaultdict[Term, PodCounts] = msgspec.field(default_factory=lambda: defaultdict(PodCounts))
+    _repelling: defaultdict[Term, AffinityCounts] = msgspec.field(default_factory=lambda: defaultdict(AffinityCounts))
     """Counts the pods that have a term in their required anti-affinity."""
     spreads: dict[tuple[TopologyKey, SelectorId, NodeFilter], SpreadCounts] = {}
     _spreads_by_selector: dict[SelectorId, list[SpreadCounts]] = {}
@@ -151,11 +151,11 @@ class Topology(msgspec.Struct):
 
     # Queries
 
-    def pods_selected_by(self, key: str, selector: SelectorId) -> PodCounts:
+    def pods_selected_by(self, key: str, selector: SelectorId) -> AffinityCounts:
         """Return the table of the pods that match the selector. It is created on first use."""
         return self._selected[key, selector]
 
-    def pods_repelling(self, key: str, selector: SelectorId) -> PodCounts:
+    def pods_repelling(self, key: str, selector: SelectorId) -> AffinityCounts:
         """Return the table of the pods with a required anti-affinity to the selector. It is created on first use."""
         return self._repelling[key, selector]
 
