@@ -105,7 +105,10 @@ class DeviceCapacityTranslator:
 
         resources: set[str] = set()
         resources.update(*supplies)
-        return {resource: min(amounts.get(resource, 0) for amounts in supplies) for resource in resources}
+        lowest: dict[str, int] = {}
+        for resource in resources:
+            lowest[resource] = min(amounts.get(resource, 0) for amounts in supplies)
+        return lowest
 
 
 def _predicted_missing(claim: NodeClaim, missing_by_pool: Mapping[PoolName, Iterable[MissingDevices]]) -> set[str]:

@@ -73,7 +73,10 @@ def waste_by_pool(cluster: ClusterState) -> dict[PoolName, BlockedSavings]:
 
 def find_wasteful_nodes(cluster: ClusterState, record: BlockedSavings) -> list[tuple[Candidate, DisruptionBlocker]]:
     """Return the record's nodes that still exist and are still blocked, each with its blocker, the worst first."""
-    claims = [claim for name in record.nodes if (claim := cluster.claim_of(name))]
+    claims = []
+    for name in record.nodes:
+        if claim := cluster.claim_of(name):
+            claims.append(claim)
     blocked_nodes: list[tuple[Candidate, DisruptionBlocker]] = []
     for candidate in running_candidates(cluster, claims):
         if (blocker := indefinite_blocker(cluster, candidate)) is not None:

@@ -82,7 +82,10 @@ def _exceeded_pdb(
 
     PDBs without dying pods have an accurate status, which ``evictions.awaited_pods`` checks during the drain.
     """
-    affected_pods = [pod for pdb_key, pods in serving_by_pdb.items() if pdb_key in dying_by_pdb for pod in pods]
+    affected_pods: list[Pod] = []
+    for pdb_key, pods in serving_by_pdb.items():
+        if pdb_key in dying_by_pdb:
+            affected_pods.extend(pods)
     violation = find_violated_pdb(cluster, affected_pods, dying_by_pdb)
     if violation is None:
         return None

@@ -135,11 +135,11 @@ def _build_launch(
 
 
 def _without_stuck_pods(pod_groups: Iterable[AssignedPods], stuck_pods: Collection[PodKey]) -> list[AssignedPods]:
-    return [
-        AssignedPods(assignment, keys)
-        for assignment, all_keys in pod_groups
-        if (keys := [key for key in all_keys if key not in stuck_pods])
-    ]
+    remaining: list[AssignedPods] = []
+    for assignment, all_keys in pod_groups:
+        if keys := [key for key in all_keys if key not in stuck_pods]:
+            remaining.append(AssignedPods(assignment, keys))
+    return remaining
 
 
 def _label_requirements(run: SchedulingRun, launch: AllowedLaunch, pod_groups: Iterable[AssignedPods]) -> Requirements:

@@ -99,4 +99,8 @@ class DisruptionMethod(ABC):
         self, cluster: ClusterState, candidates: Sequence[Candidate]
     ) -> dict[ClaimName, DisruptionBlocker]:
         """Return the result of ``find_blocker`` for each blocked node, by NodeClaim name."""
-        return {c.claim.name: blocker for c in candidates if (blocker := self.find_blocker(cluster, c))}
+        blockers: dict[ClaimName, DisruptionBlocker] = {}
+        for candidate in candidates:
+            if blocker := self.find_blocker(cluster, candidate):
+                blockers[candidate.claim.name] = blocker
+        return blockers

@@ -48,7 +48,10 @@ class RollingMethod(DisruptionMethod):
         blockers = _with_gang_blockers(plan, groups, self._blockers_by_claim(plan.cluster, affected))
 
         # A group of one node is left to `_disrupt_single_nodes`.
-        unblocked_groups = [g for g in groups if len(g) > 1 and not any(c.claim.name in blockers for c in g)]
+        unblocked_groups = []
+        for group in groups:
+            if len(group) > 1 and not any(c.claim.name in blockers for c in group):
+                unblocked_groups.append(group)
         blockers |= self._disrupt_groups(plan, unblocked_groups, messages, affected)
         for candidate in affected:
             if blocker := blockers.get(candidate.claim.name):

@@ -79,11 +79,11 @@ def run_methods(
 
 def _due_for_forceful_method(plan: DisruptionPlanBuilder) -> set[ClaimName]:
     forceful_methods = [method for method in METHODS if not method.is_voluntary]
-    return {
-        candidate.claim.name
-        for candidate in plan.candidates
-        if any(method.why_disrupt(plan.cluster, candidate) for method in forceful_methods)
-    }
+    due: set[ClaimName] = set()
+    for candidate in plan.candidates:
+        if any(method.why_disrupt(plan.cluster, candidate) for method in forceful_methods):
+            due.add(candidate.claim.name)
+    return due
 
 
 def _run_method(

@@ -62,7 +62,9 @@ def blocked_by_returning_pods(cluster: ClusterState, *candidates: Candidate) -> 
     """
     if not cluster.pdbs_by_namespace:
         return None
-    returning_pods = [pod for candidate in candidates for pod in candidate.pods if tolerates_drain_taint(pod)]
+    returning_pods: list[Pod] = []
+    for candidate in candidates:
+        returning_pods.extend(pod for pod in candidate.pods if tolerates_drain_taint(pod))
     if not returning_pods:
         return None
 

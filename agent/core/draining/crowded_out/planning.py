@@ -99,11 +99,11 @@ def _with_preference_for_larger_node(pod: Pod, failures: Sequence[KubeletEvictio
     requests unused.
     """
     first_failure, *later_failures = failures
-    too_small_mib = [
-        node_mib
-        for failure in later_failures
-        if (node_mib := failure.node_memory_mib) is not None and _rules_out_size(failure, node_mib, first_failure)
-    ]
+    too_small_mib: list[int] = []
+    for failure in later_failures:
+        node_mib = failure.node_memory_mib
+        if node_mib is not None and _rules_out_size(failure, node_mib, first_failure):
+            too_small_mib.append(node_mib)
     if not too_small_mib:
         return pod
 

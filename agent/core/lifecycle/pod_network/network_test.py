@@ -146,11 +146,11 @@ def label_writes(cluster: ClusterState) -> Iterator[RelabelNode]:
     """Yield the actions that start and end the test on nodes, and that store its results in their annotations."""
     now = cluster.snapshot.now
     tests = cluster.once(needed_tests)
-    probed_new_nodes = [
-        (claim, node)
-        for claim in tests.claims.values()
-        if (node := cluster.node_of(claim)) is not None and _needs_probe(cluster, claim, node)
-    ]
+    probed_new_nodes = []
+    for claim in tests.claims.values():
+        node = cluster.node_of(claim)
+        if node is not None and _needs_probe(cluster, claim, node):
+            probed_new_nodes.append((claim, node))
     for claim, _ in probed_new_nodes:
         failure = failure_of(cluster, claim)
         if failure is not None and (due_at := failure_confirmed_at(cluster, failure)) is not None and due_at <= now:

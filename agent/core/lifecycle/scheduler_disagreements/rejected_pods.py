@@ -60,7 +60,10 @@ def rejection_backoffs(cluster: ClusterState, rejections: Sequence[Rejection]) -
 def _launched_claims_by_pod(cluster: ClusterState) -> dict[PodKey, ClaimName]:
     """Return, for each pod for which a node was launched and has been initialized, that node's NodeClaim."""
     # If several NodeClaims have the same node, only the last one counts.
-    claims_by_node = {node.name: claim for claim in cluster.snapshot.claims if (node := cluster.node_of(claim))}
+    claims_by_node = {}
+    for claim in cluster.snapshot.claims:
+        if node := cluster.node_of(claim):
+            claims_by_node[node.name] = claim
     claims_by_pod = {}
     for claim in claims_by_node.values():
         # A node that is being removed was launched for an earlier pod with the same name.
@@ -111,11 +114,10 @@ def pods_to_retry(cluster: ClusterState) -> dict[PodKey, LaunchRetry]:
     backoff_by_subject = backoffs.of_kind(backoffs.stored_in(cluster.snapshot), _KIND)
     if not backoff_by_subject:
         return {}
-    rejected_pods = [
-        _RejectedPod(pod, backoff)
-        for pod in cluster.unbound_pods
-        if (backoff := backoff_by_subject.get(pod_subject(pod))) is not None
-    ]
+    rejected_pods: list[_RejectedPod] = []
+    for pod in cluster.unbound_pods:
+        if (backoff := backoff_by_subject.get(pod_subject(pod))) is not None:
+            rejected_pods.append(_RejectedPod(pod, backoff))
     schedulable_since_by_node = schedulable_nodes(cluster)
     hosts_with_times = [
         (node.meta.labels.get(names.HOSTNAME, node.name), schedulable_since_by_node[node.name])

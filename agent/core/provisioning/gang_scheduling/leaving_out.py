@@ -106,7 +106,10 @@ def _estimate_fitting_gangs(waiting: ReasonsByGang, result: SchedulingResult) ->
 def _placed_requests(gangs: Iterable[Gang], result: SchedulingResult) -> Resources:
     """Return the total requests of the gangs' pods that have a node in ``result``."""
     placed_keys = {placement.pod for placement in result.placements}
-    return Resources.total(pod.requests for gang in gangs for key, pod in gang.pods.items() if key in placed_keys)
+    requests: list[Resources] = []
+    for gang in gangs:
+        requests.extend(pod.requests for key, pod in gang.pods.items() if key in placed_keys)
+    return Resources.total(requests)
 
 
 def _first_gangs_that_fit(ranked_gangs: Iterable[Gang], capacity: Resources) -> list[Gang]:

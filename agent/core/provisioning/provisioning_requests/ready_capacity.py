@@ -63,7 +63,8 @@ def place_on_ready_nodes(
     inputs = _restricted_to_ready_nodes(cluster, inputs)
     pod_by_key = {pod.key: pod for pod in inputs.pods}
 
-    provisioned_keys = [key for active in requests if active.is_provisioned for key in active.unbound_keys]
+    provisioned = [active for active in requests if active.is_provisioned]
+    provisioned_keys = [key for active in provisioned for key in active.unbound_keys]
     result = _schedule_more(inputs, pod_by_key, SchedulingResult(), provisioned_keys)
 
     open_checks = [active for active in requests if active.is_capacity_check and not active.is_provisioned]
@@ -76,7 +77,8 @@ def place_on_ready_nodes(
 def _waiting_placeholders(requests: Iterable[ActiveRequest], decided: SchedulingResult) -> tuple[PodKey, ...]:
     """Return the placeholders of check-capacity requests that have neither a placement nor a failure."""
     decided_keys = {placement.pod for placement in decided.placements} | {failure.pod for failure in decided.failures}
-    keys = [placeholder.key for active in requests if active.is_capacity_check for placeholder in active.placeholders]
+    capacity_checks = [active for active in requests if active.is_capacity_check]
+    keys = [placeholder.key for active in capacity_checks for placeholder in active.placeholders]
     return tuple(key for key in keys if key not in decided_keys)
 
 
