@@ -64,10 +64,7 @@ def check_taints(context: CheckContext) -> Iterator[Finding]:
         fix = advise_editing_manifest("NodePool", record.pool)
         yield Finding("taints", "warn", f"{record.pool}: {record.reason}", fix)
     if not current_records:
-        message = (
-            "Joinery knows of no taint that keeps appearing on new nodes and is missing from their NodePool's taints "
-            "and startupTaints"
-        )
+        message = "Joinery knows of no taint that keeps appearing on new nodes and that their NodePool does not declare"
         yield Finding("taints", "ok", message)
 
 

@@ -87,7 +87,7 @@ def test_disk_with_data_survives_instance_loss_and_is_reported_until_deleted(acc
         assert (it.instance.alive, list(it.world.cloud.left_disks)) == (False, [it.instance.volume(ROOT)])
         message = it.told()["DiskLeft"]
         assert "20 GiB cost about $1.82 a month" in message
-        assert f"an instance in {it.instance.zone}" in message
+        assert f"an instance in zone {it.instance.zone}" in message
         *command, volume = shlex.split(message.split("`")[-2])
         assert command[:3] == ["aws", "ec2", "delete-volume"]
         del it.world.cloud.left_disks[volume]

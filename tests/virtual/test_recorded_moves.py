@@ -49,7 +49,8 @@ def test_drift_is_recorded_for_every_pod_and_only_evicted_replicas_have_downtime
         assert [one.seconds for one in api if one.action in {"whole", "short"}] == [0]
         evictions = [one for one in web if one.pod]
         assert len(evictions) == len(cluster.evictions(0)) - 1 == 2
-        assert all("(Drifted): NodePool" in one.message for one in evictions)
+        for one in evictions:
+            assert f"(Drifted): node {one.node} drifted: it was launched before NodePool" in one.message
         assert 60 <= sum(one.seconds for one in web if one.action == "short") <= 75
         assert all("1 of 2 pods ready" in one.message for one in web if one.action == "short")
         assert web[0].action == "waited"

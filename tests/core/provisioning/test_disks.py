@@ -75,7 +75,7 @@ def test_local_disk_volume_fits_only_on_a_node_with_free_local_disks(kind: str, 
 
 
 def test_local_disks_used_by_the_kubelet_are_not_available_for_volumes() -> None:
-    advice = "leave instanceStorePolicy unset in the EC2NodeClass"
+    advice = "If the EC2NodeClass sets instanceStorePolicy, unset it"
     assert advice in why(decide(world(("m6id.2xlarge",), cache(0), local_disks=True)))
 
 

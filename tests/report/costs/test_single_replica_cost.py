@@ -85,7 +85,7 @@ def test_warning_and_cost_still_name_at_peak_load_all_nodes_that_were_blocked_at
             )
         )
     )
-    cause_in_words = "default/cache cannot be moved: its image or port suggests a database"
+    cause_in_words = "cannot move default/cache: its image or port suggests a database"
     for text, store in ((warning, cause_in_words), (said, "default/cache (store)")):
         parts = ("2 nodes", "$304 a month", store, "default/db, default/queue", "allow-downtime")
         assert sorted(parts, key=text.index) == list(parts)

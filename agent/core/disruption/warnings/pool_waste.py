@@ -50,6 +50,7 @@ def _waste_warning(
     )
     subject = f"node {nodes[0].node.name}" if len(nodes) == 1 else "these nodes"
     sentences = [f"{title}; Joinery could save that by consolidating {subject}, but is blocked"]
+    sentences.append(f"Its blocked nodes cost {format_monthly_price(sum(node.price for node in nodes))} in total")
 
     workloads = find_blocking_workloads(cluster, nodes[:_MAX_NODES_ANALYZED])
     sentences += workloads.explain()

@@ -44,8 +44,8 @@ class SuggestedEdit(StrEnum):
     )
     NETWORK_VOLUME = "copy its data to a network volume, and delete the local PVC and its PersistentVolume"
     COPY_DIRECTORY_OR_MARK_DISPOSABLE = (
-        "copy its data to a network volume and allow the old hostPath directory to be deleted "
-        f"(joinery explain node shows how) or, {MARK_DISPOSABLE}"
+        "copy its data to a network volume (the old hostPath directory still blocks node removal until you mark it as "
+        f"disposable; joinery explain node shows how) or, {MARK_DISPOSABLE}"
     )
 
     # To make a pod evictable at all
