@@ -58,10 +58,10 @@ def test_local_volume_survives_consolidation_drift_and_expiry(stack):
     stack.wait("the binding", lambda: stack.listed("persistentvolumeclaims")[0]["status"]["phase"] == "Bound")
     stack.control_plane.kubectl("delete", "deployment", "db")
 
-    def is_kept_as(reason, holder="PersistentVolumeClaim default/data"):
+    def is_kept_as(reason, blocker="the data of PersistentVolumeClaim default/data"):
         settle(2.0)  # without a pause, starting `joinery explain` again and again takes a whole processor
         said = stack.joinery("explain", f"node/{node}", kubeconfig=stack.control_plane.kubeconfig)
-        return f"{reason}, but the data of {holder}" in " ".join(said.split())
+        return f"{reason}, but {blocker}" in " ".join(said.split())
 
     stack.wait("the saving", lambda: is_kept_as("Empty"))
     stack.apply(*manifests(generation="3"))
@@ -71,6 +71,8 @@ def test_local_volume_survives_consolidation_drift_and_expiry(stack):
     assert [instance["id"] for instance in stack.ec2.alive()] == [node]
     stack.control_plane.kubectl("delete", "pvc", "data")
     # A volume that is made by hand has the reclaim policy Retain.
-    stack.wait("the retained volume", lambda: is_kept_as("Expired", "the retained PersistentVolume disk"))
+    stack.wait(
+        "the retained volume", lambda: is_kept_as("Expired", "PersistentVolume disk, which has outlived its PVC")
+    )
     stack.control_plane.kubectl("delete", "pv", "disk")
     stack.wait("the end of the node", lambda: not stack.ec2.alive())
