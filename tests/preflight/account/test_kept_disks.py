@@ -65,7 +65,7 @@ def test_retained_disk_is_reported_and_can_be_read_and_deleted_as_advised(cluste
 
     [finding] = check_retained_disks(cluster.site())
 
-    assert f"disk {volume} of NodeClaim worker-1" in finding.message
+    assert f"EBS volume {volume} of NodeClaim worker-1" in finding.message
     assert "8 GiB cost about $0.91 a month" in finding.message
     assert (
         f"delete-volume --region {REGION} --volume-id {volume}"
