@@ -56,7 +56,7 @@ def test_single_replicas_are_not_consolidated_after_deploys_and_plan_shows_the_c
         assert not cluster.outages(six_single_replicas(cluster))
         for node in cluster.nodes():
             assert re.search(
-                r"is the only ready pod.*costs \$0.04\d+/h.*handOver.*allow-downtime", cluster.what_keeps(node)
+                r"is the only ready pod.*the node \(\$0.04\d+/h\).*handOver.*allow-downtime", cluster.what_keeps(node)
             )
 
 
