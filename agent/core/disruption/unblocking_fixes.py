@@ -64,7 +64,7 @@ def fixes_that_unblock(cluster: ClusterState, pod: Pod, pool: NodePool, reason: 
     fixes = [_without_duplicates(required + choice) for choice in choices]
 
     if SuggestedEdit.MARK_DISPOSABLE not in required:
-        return fixes  # no required edit gives up data, so there is no need to offer a copy
+        return fixes  # no required edit allows data loss, so there is no need to offer a copy
     fix_keeping_data = _with_option_to_copy_data(pod, required)
     if not is_consolidation or not _keeping_data_needs_downtime(cluster, pod, pool):
         return [fix_keeping_data]  # it does not block as a single replica, so ``required`` is its only fix

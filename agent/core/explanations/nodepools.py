@@ -91,7 +91,7 @@ def explain_pool(snapshot: Snapshot, plan: Plan, name: str) -> NodePoolExplanati
 
     ``plan`` must have been made from ``snapshot``.
     """
-    snapshot = with_used_memory(snapshot)  # a new node needs room for what the DaemonSets really use
+    snapshot = with_used_memory(snapshot)  # a new node needs capacity for what the DaemonSets really use
     pool = next((pool for pool in snapshot.pools if pool.name == name), None)
     if pool is None:
         return None

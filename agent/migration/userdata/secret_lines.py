@@ -73,11 +73,13 @@ def secret_block_lines(text: str) -> Iterator[tuple[int, int]]:
 
 def _secret_here_documents(text: str) -> Iterator[tuple[int, int]]:
     """Yield the start and end of each here-document that goes to a place for secrets, also within another."""
-    delimiter, start = None, 0
+    delimiter = None
+    start = 0
     for line in _LINE.finditer(text):
         if delimiter is None:
             if (opening := _HERE_DOCUMENT.search(line[0])) and _takes_secrets(line[0]):
-                delimiter, start = opening[1], line.end()
+                delimiter = opening[1]
+                start = line.end()
         elif line["text"].rstrip() == delimiter:
             yield start, line.start()
             delimiter = None

@@ -25,7 +25,7 @@ def describe_with_fix(cluster: ClusterState, candidate: Candidate, cause: Blocke
 def _data_message(cluster: ClusterState, candidate: Candidate, cause: BlockedNode) -> str:
     """Return the message about the node's data, with whatever would still block the node without it, such as a PDB.
 
-    ``cause.message`` may lack that second part, so a user might give up the data in vain.
+    ``cause.message`` may lack that second part, so a user might mark the data as disposable in vain.
     """
     blocker = find_first_blocker(cluster, candidate, cause.reason)
     return blocker.message if blocker is not None and blocker.kind == BlockerKind.DATA else cause.message

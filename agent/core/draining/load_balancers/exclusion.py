@@ -136,7 +136,7 @@ def _last_target_blocker(cluster: ClusterState, drain: Drain) -> DrainBlocker | 
 
 
 def _gives_up_waiting_for_target(cluster: ClusterState, drain: Drain) -> bool:
-    """Return whether the node has to go even without a successor, and no other node is about to become a target."""
+    """Return whether the node must be removed even as the last target, and no other node is about to become one."""
     is_ordered_by_user = drain.disruption.may_leave_pods_pending  # the flag is set when the user demands a removal
     # A deleted pool's drain evicts pods that fit nowhere only if this node keeps its replacement from launching.
     blocks_own_replacement = drain.disruption.waits_after_pool_deletion and drain.evicts_stranded_pods

@@ -116,8 +116,8 @@ def why_last_target(
                 "healthy target besides this node"
             )
         serving_ids = _serving_targets(cluster, group)
-        successor_ids = group.registered if pods_move else serving_ids
-        if instance_id in serving_ids and not _has_other_in_service(cluster, node, successor_ids, also_removed):
+        takeover_ids = group.registered if pods_move else serving_ids
+        if instance_id in serving_ids and not _has_other_in_service(cluster, node, takeover_ids, also_removed):
             kind = "healthy target" if group.healthy else "target"
             return f"target group {group_name(arn)} has no other {kind}"
     return ""
@@ -126,7 +126,7 @@ def why_last_target(
 def has_other_healthy_target(cluster: ClusterState, node: Node, group: TargetGroup) -> bool:
     """Return whether the group has a healthy target, besides this node, that remains in service.
 
-    Use this to leave one group early, which needs proof of a successor. Use ``why_last_target`` to hold up a removal:
+    Use this to leave one group early, which needs proof of another target. Use ``why_last_target`` to delay a removal:
     it does not object if the node serves nothing, or if all targets are unhealthy and others serve too.
     """
     return _has_other_in_service(cluster, node, group.healthy)

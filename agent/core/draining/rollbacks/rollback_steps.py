@@ -62,7 +62,7 @@ def rollback_cordons(cluster: ClusterState) -> dict[str, CordonRequest]:
 def _cordons_to_keep(cluster: ClusterState, state: RollbackState) -> list[str]:
     """Return the names of the nodes that rollbacks have cordoned, except the old node whose turn it is.
 
-    Pod B's old node is cordoned if pod A has failed there on its own way back. At B's turn, that cordon is lifted.
+    Pod B's old node is cordoned if pod A has failed there during its own rollback. At B's turn, that cordon is lifted.
     """
     cordoned: list[str] = [
         node.name

@@ -36,7 +36,7 @@ class QueuePosition(NamedTuple):
     node_name: str
     """Empty, which sorts first, unless the pod gets requests only through its own node.
 
-    Such pods go node by node, so that all Services give up the same node first.
+    Such pods go node by node, so that all Services leave the same node first.
     """
     pod_key: PodKey
 
